@@ -1,6 +1,7 @@
 # make demo   a small GPT-2 on one machine, and on two with a slow link under DDP, bf16, 4 bits and gossip: table and plot
 # make test   lint, types and the quick tests; those that need a missing program are skipped, and listed
 # make test-all   everything that is checked before a change lands
+# make python313   the tests of torchft and Decent-DP, which need python3.13; part of test-all
 # make exhaustive   the further cells of the tests' tables, which test-all leaves out; run it before a release
 # make docs   the manual as a searchable site, in build/site; fails on a broken link
 # make soak   5 hosts train for 20 minutes through 50 random faults; then 300 runs are interrupted and resumed
@@ -12,7 +13,6 @@
 # make frameworks   LLaMA-Factory, Axolotl and ms-swift on two nodes against their stock runs; part of `make clients`
 #
 # All make their own virtual environment, .venv, from python3; PYTHON=... names another one.
-# The demo needs Python 3.10 or newer, and the others 3.11.
 
 PYTHON ?= python3
 VENV   := .venv
@@ -21,13 +21,18 @@ BIN    := $(VENV)/bin
 BASIC  := $(VENV)/basic
 READY  := $(VENV)/ready
 COMPILED := $(VENV)/compiled
-# The pinned versions need Python 3.11. With 3.10 this is empty, and the demo takes the newest versions that fit.
-PINS = $(shell $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' && echo --constraint constraints.txt)
+# torchft and Decent-DP have no build for a later Python, so their tests get an environment of their own.
+PYTHON313 ?= PYENV_VERSION=3.13 python3.13
+VENV313   := build/python3.13
+# Python compiles the few modules that it imports much sooner than pip compiles all of them.
+INSTALL := -m pip install --quiet --no-compile --constraint constraints.txt --editable
 # Slow tests side by side, more than there are cores: many of them wait for workers.
 LANES  ?= 4
 # A test's own timeout is an exception, which a deadlock in C or a waiting `finally` outlasts. This later one
 # prints every thread's stack and ends the lane, so that the test fails by name instead of stalling the run.
-PYTEST := $(BIN)/python -m pytest -o faulthandler_timeout=1000 -o faulthandler_exit_on_timeout=true
+TIMEOUT := -o faulthandler_timeout=1000 -o faulthandler_exit_on_timeout=true
+PYTEST := $(BIN)/python -m pytest $(TIMEOUT)
+PYTEST313 := $(VENV313)/bin/python -m pytest $(TIMEOUT)
 # A lane takes whole files, in the order of tests/conftest.py, since the tests of a file share launches.
 BY_FILE := --dist loadfile --no-loadscope-reorder
 IN_LANES = -n $(LANES) $(BY_FILE) --durations 30
@@ -38,7 +43,7 @@ export TOKENIZERS_PARALLELISM ?= false
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: demo docs test test-all exhaustive lint types quick-tests virtual-gpu versions oldest newest clients soak slurm install clean
-.PHONY: oldest-deepspeed transformers4 libraries frameworks
+.PHONY: oldest-deepspeed transformers4 libraries frameworks python313
 
 demo: $(BASIC)
 	$(BIN)/hf-decentral demo --output_dir runs/demo --json runs/demo/demo.json $(ARGS)
@@ -56,11 +61,16 @@ test: lint
 # CI sets BARE to a command that hides the optional programs. The tests that need them run afterwards.
 test-all:
 	$(BARE) $(MAKE) --no-print-directory test
-	$(MAKE) --no-print-directory --jobs 2 virtual-gpu docs
-	$(PYTEST) $(IN_LANES) -m "(slow or needs) and not exhaustive" $(ARGS)
+	$(MAKE) --no-print-directory --jobs 2 $(VENV313)/ready virtual-gpu docs
+	$(PYTEST) $(IN_LANES) -m "(slow or needs) and not (exhaustive or python313)" $(ARGS)
+	$(MAKE) --no-print-directory python313
 
-exhaustive: virtual-gpu $(COMPILED)
-	$(PYTEST) $(IN_LANES) -m "exhaustive and not alone" $(ARGS)
+python313: $(VENV313)/ready
+	$(PYTEST313) $(IN_LANES) -m "python313 and not exhaustive" $(ARGS)
+
+exhaustive: virtual-gpu $(COMPILED) $(VENV313)/ready
+	$(PYTEST) $(IN_LANES) -m "exhaustive and not (alone or python313)" $(ARGS)
+	$(PYTEST313) $(IN_LANES) -m "exhaustive and python313" $(ARGS)
 	$(PYTEST) -m alone $(shell grep -rl --include='test_*.py' pytest.mark.alone tests)
 
 lint: install
@@ -72,7 +82,7 @@ types: install
 
 # At most one lane for each core: these tests compute, and each lane spends seconds on its imports.
 quick-tests: $(COMPILED)
-	$(PYTEST) --quiet -n logical --maxprocesses $(LANES) $(BY_FILE) -m "not (slow or exhaustive)" $(ARGS)
+	$(PYTEST) --quiet -n logical --maxprocesses $(LANES) $(BY_FILE) -m "not (slow or exhaustive or python313)" $(ARGS)
 
 # Compiles the tests and what they import, which every lane would otherwise do at the same time.
 $(COMPILED): $(READY)
@@ -124,34 +134,37 @@ oldest newest oldest-deepspeed transformers4 libraries: install
 frameworks: build/llamafactory/ready build/axolotl/ready build/swift/ready
 	$(BIN)/python -m pytest -raP tests/clients/compare_frameworks.py $(ARGS)
 
-# Their dependencies would bring GPU libraries. Axolotl asks for Python 3.12, and also trains on 3.11.
+# Their dependencies would bring GPU libraries.
 build/%/ready: tests/clients/frameworks/%.txt $(READY)
 	$(call create_environment,$(@D))
 	$(@D)/bin/python -m pip install --quiet --no-compile --no-deps --ignore-requires-python --requirement $<
 	touch $@
 
-soak: install
-	$(BIN)/python benchmarks/fault_drill.py --hosts 5 --steps 2040 --sleep 0.5 --averaging int4 --random_faults 50 \
+soak: $(VENV313)/ready
+	$(VENV313)/bin/python benchmarks/fault_drill.py --hosts 5 --steps 2040 --sleep 0.5 --averaging int4 --random_faults 50 \
 		--json runs/soak.json $(ARGS)
-	INTERRUPTIONS=300 $(BIN)/python -m pytest -n $(LANES) tests/launch/test_interruptions.py
+	INTERRUPTIONS=300 $(VENV313)/bin/python -m pytest -n $(LANES) tests/launch/test_interruptions.py
 
 slurm: install
 	$(BIN)/python -m pytest -n 2 tests/slurm/test_time_limit.py tests/slurm/check_jobs.py $(ARGS)
 
 install: $(READY)
 
-# Python compiles the few modules that it imports much sooner than pip compiles all of them.
 $(BASIC): pyproject.toml constraints.txt
 	$(PYTHON) -m venv $(VENV)
-	$(BIN)/python -m pip install --quiet --no-compile $(PINS) --editable .
+	$(BIN)/python $(INSTALL) .
 	touch $(BASIC)
 
 $(READY): pyproject.toml constraints.txt
-	$(if $(PINS),,$(error $(PYTHON) is $(shell $(PYTHON) --version 2>&1), but the tests need Python 3.11 or newer. \
-		Remove $(VENV) if it exists, and add an argument such as PYTHON=python3.11))
 	$(PYTHON) -m venv $(VENV)
-	$(BIN)/python -m pip install --quiet --no-compile $(PINS) --editable '.[test]'
+	$(BIN)/python $(INSTALL) '.[test]'
 	touch $(BASIC) $(READY)
+
+$(VENV313)/ready: pyproject.toml constraints.txt
+	$(PYTHON313) -m venv $(VENV313)
+	$(VENV313)/bin/python $(INSTALL) '.[test]'
+	$(PYTEST313) --collect-only -qq > $@.log 2>&1 || { cat $@.log; false; }
+	touch $@
 
 clean:
 	rm -rf $(VENV) build dist runs .pytest_cache .mypy_cache .ruff_cache .hypothesis

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections import Counter
 
 import pytest
@@ -19,6 +20,8 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     """Skip a test before its fixtures run, if one of its ``needs`` is missing."""
     if missing := needs.list_missing(need for mark in item.iter_markers("needs") for need in mark.args):
         pytest.skip(MISSING + ", ".join(missing))
+    if item.get_closest_marker("python313") and sys.version_info >= (3, 14):
+        pytest.skip("needs Python 3.13, so `make python313` runs it")
 
 
 def _get_reason(report: pytest.TestReport | pytest.CollectReport) -> str:

@@ -24,21 +24,17 @@ jobs:
 
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"  # that of constraints.txt
+          python-version-file: .python-version
 
-      - name: Install the CPU build of torch
-        run: |
-          python -m venv .venv
-          .venv/bin/python -m pip install --quiet --constraint constraints.txt uv
-          .venv/bin/uv pip install --quiet --no-cache --python .venv/bin/python \
-              --constraint constraints.txt --torch-backend cpu torch
+      - name: Make room on the disk
+        run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
 
       - name: Lint, check types and run the quick tests
         run: make test
 
   test-all:
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
         with:
@@ -47,7 +43,11 @@ jobs:
 
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"  # that of constraints.txt
+          python-version: "3.13"  # for the tests of torchft
+
+      - uses: actions/setup-python@v5
+        with:
+          python-version-file: .python-version
 
       - name: Make room on the disk
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
@@ -62,4 +62,4 @@ jobs:
       - name: Lint, check types and run every test
         run: |
           sudo git config --system --add safe.directory '*'
-          sudo -H env "PATH=$PATH" CI_TORCH_BACKEND=cpu .ci/run
+          sudo -H env "PATH=$PATH" .ci/run

@@ -47,8 +47,10 @@ class DemoCommand:
         """Train the small GPT-2 from scratch with each communication method, and compare their losses."""
         batch = max(_GLOBAL_BATCH, 8 * self.workers)
         flags = [f"--global_batch_size={batch}", f"--batch_size={batch}", *_FLAGS]
-        default = {"seconds": DEFAULT_SECONDS} if self.steps is None and self.seconds is None else {}
-        experiment = ReproduceSettings("gpt2", flags, UNTUNED, **vars(self) | default).build_experiment()
+        settings = dict(vars(self))
+        if self.steps is None and self.seconds is None:
+            settings["seconds"] = DEFAULT_SECONDS
+        experiment = ReproduceSettings("gpt2", flags, UNTUNED, **settings).build_experiment()
         console = make_console()
         console.out(f"# {_describe_cores(self.workers)} A step has {batch} samples in all.", highlight=False)
         if GOSSIP in experiment.variants:

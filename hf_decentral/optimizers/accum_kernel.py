@@ -191,7 +191,7 @@ def _compile_step(variant: _Variant, rule: StepRule) -> _Kernel:
 
     def step(*inputs: Tensor) -> tuple[()]:
         if columns > 1:  # Only the number of rows may vary between calls.
-            torch._check(inputs[1].size(1) == columns)  # type: ignore[no-untyped-call]
+            torch._check(inputs[1].size(1) == columns)
         return _step(rule.commits, variant, *inputs)
 
     tensors = [tensor.detach() for tensor in _view_as_matrices(sample.tensors, columns)]

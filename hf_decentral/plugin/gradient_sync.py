@@ -6,7 +6,7 @@ import weakref
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, ExitStack
 from datetime import timedelta
-from typing import Any, TypeVar
+from typing import Any
 
 from accelerate import Accelerator
 from accelerate.utils import DistributedDataParallelKwargs, DynamoBackend
@@ -46,7 +46,6 @@ from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install
 from hf_decentral.utils.patching import Overlay, temporarily_set_attributes
 from hf_decentral.utils.wrappers import unwrap_compiled
 
-_T = TypeVar("_T")
 _LAYER = AcceleratorLayer.GRADIENT_SYNC
 _WrapperRef = weakref.ref[DistributedDataParallel]
 
@@ -328,6 +327,6 @@ class DDPSynchronizerPatches:
         self._handler.ddp.set_averaged_parameters(module, params)
 
 
-def _list_live_referents(refs: list[weakref.ref[_T]]) -> list[_T]:
+def _list_live_referents[T](refs: list[weakref.ref[T]]) -> list[T]:
     targets = [ref() for ref in refs]
     return [target for target in targets if target is not None]

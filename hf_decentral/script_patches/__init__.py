@@ -201,7 +201,7 @@ def _execute_as_main(path: Path, script_args: Sequence[str]) -> None:
     loader = SourceFileLoader("__main__", absolute)
     script = ModuleType("__main__")
     script.__file__ = absolute
-    script.__loader__ = loader
+    script.__loader__ = loader  # type: ignore[assignment]
     sys.modules["__main__"] = script
     exec(loader.source_to_code(loader.get_data(absolute), absolute), vars(script))
 

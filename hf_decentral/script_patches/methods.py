@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import pathlib
 from collections.abc import Callable
 from functools import wraps
 from types import ModuleType
@@ -28,7 +27,6 @@ def replace_function(module: ModuleType, names: str, wrapper: Method) -> None:
 
     Pickle still finds each by its name, and the standard library's other references to it follow.
     """
-    accessor = getattr(pathlib, "_NormalAccessor", None)  # Python 3.10 keeps its own references there.
     for name in names.split():
         original = getattr(module, name)
         replace_method(module, name, wrapper)
@@ -38,5 +36,3 @@ def replace_function(module: ModuleType, names: str, wrapper: Method) -> None:
         for supporting_functions in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
             if original in supporting_functions:
                 supporting_functions.add(function)
-        if getattr(accessor, name, None) is original:
-            setattr(accessor, name, staticmethod(function))

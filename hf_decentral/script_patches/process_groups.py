@@ -115,7 +115,7 @@ def _create_group(original: Method, *args: Any, **kwargs: Any) -> tuple[object, 
     return group, store
 
 
-def _create_staged_group(group: Any, nccl_options: object) -> object:
+def _create_staged_group(group: Any, nccl_options: object) -> Any:
     from hf_decentral.sync.transport.staged import StagedGroup
 
     machines = _list_machines(group.global_ranks_in_group, group.group_size)

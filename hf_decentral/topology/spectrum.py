@@ -268,7 +268,7 @@ def make_mixing_function(round: Round) -> Callable[[Array], Array]:
     shared = len(unique) < len(round.rows)
 
     def apply(x: Array) -> Array:
-        sums = np.add.reduceat(x[senders] * weights, begins, axis=0)
+        sums: Array = np.add.reduceat(x[senders] * weights, begins, axis=0)
         return sums[receivers] if shared else sums
 
     return apply

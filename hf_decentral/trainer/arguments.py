@@ -11,7 +11,7 @@ import os
 import sys
 from dataclasses import dataclass
 from functools import partial, wraps
-from typing import Any, TypeVar
+from typing import Any
 
 from transformers import Seq2SeqTrainingArguments, TrainingArguments
 from transformers.training_args import OptimizerNames
@@ -48,8 +48,6 @@ _OPTIM_HELP = (
 # These names stand for torch's Adam or AdamW. Those with 8-bit or paged states are chosen to save memory.
 _ADAM_NAMES = ("adamw_torch", "adamw_torch_fused", "adam", "adamw", "dadam", "dadamw")
 logger = logging.getLogger(__name__)
-
-C = TypeVar("C", bound=type[Any])
 
 
 @dataclass(repr=False)
@@ -112,7 +110,7 @@ class DecentralizedArguments(SettingFlags):
         return self
 
 
-def _accept_method_keyword(arguments_class: C) -> C:
+def _accept_method_keyword[C: type[Any]](arguments_class: C) -> C:
     """Let a constructor take ``method``. As a field, it would collide with a script's field of that name."""
     init = arguments_class.__init__
 

@@ -99,7 +99,8 @@ class SampleShardedDataset(IterableDataset[Any]):
         self._dataset = dataset
 
     def __iter__(self) -> Iterator[Any]:
-        return iter(self._dataset)
+        samples: Iterator[Any] = iter(self._dataset)
+        return samples
 
     def set_epoch(self, epoch: int) -> None:
         """Set the epoch, which seeds the dataset's shuffling."""

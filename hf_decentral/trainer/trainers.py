@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import partial, wraps
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
 from transformers import Seq2SeqTrainer, Trainer, TrainingArguments
@@ -39,10 +39,8 @@ from hf_decentral.utils.patch_list import check_patched_names
 if TYPE_CHECKING:
     from hf_decentral.trainer.trl.metrics import DeferredMetrics
 
-Method = TypeVar("Method", bound=Callable[..., Any])
 
-
-def _skip_override_under_plain_ddp(method: Method) -> Method:
+def _skip_override_under_plain_ddp[Method: Callable[..., Any]](method: Method) -> Method:
     """Decorate a Trainer override to call the base method under plain All-Reduce or with one worker."""
 
     @wraps(method)

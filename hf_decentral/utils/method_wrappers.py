@@ -11,10 +11,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from enum import IntEnum, auto
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 Method = Callable[..., Any]
-_Wrapper = TypeVar("_Wrapper", bound=Method)
 
 
 class TrainerLayer(IntEnum):
@@ -144,10 +143,10 @@ class _ClassMethodCaller:
                 attributes[self._name] = running_chain
 
 
-def wraps_method(layer: Layer, *names: str) -> Callable[[_Wrapper], _Wrapper]:
+def wraps_method[Wrapper: Method](layer: Layer, *names: str) -> Callable[[Wrapper], Wrapper]:
     """Declare that a function wraps these methods. It gets the wrapped method, and then its arguments."""
 
-    def declare_wrapper(wrapper: _Wrapper) -> _Wrapper:
+    def declare_wrapper(wrapper: Wrapper) -> Wrapper:
         parts = wrapper.__module__.removeprefix("hf_decentral.").split(".")
         # job/, sync/ and tools/ only group subpackages, so the name includes the next level: "sync.gossip".
         package = ".".join(parts[:2]) if parts[0] in ("job", "sync", "tools") else parts[0]

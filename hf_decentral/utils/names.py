@@ -9,14 +9,12 @@ import ast
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from importlib import import_module
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from hf_decentral.errors import unknown_name_error
 
-R = TypeVar("R")
 
-
-class NameRegistry(dict[str, R]):
+class NameRegistry[R](dict[str, R]):
     """A registry of the choices for one setting, such as all topologies, as a dict by name. An unknown name
     raises a SettingsError that suggests the nearest one.
 

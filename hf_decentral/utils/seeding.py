@@ -5,12 +5,10 @@ from __future__ import annotations
 import random
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
-
-T = TypeVar("T")
 
 
 @contextmanager
@@ -26,7 +24,7 @@ def use_temporary_seed(seed: int) -> Iterator[None]:
         _set_global_rng_states(states)
 
 
-def iterate_with_own_seed(items: Iterable[T], seed: int) -> Iterator[T]:
+def iterate_with_own_seed[T](items: Iterable[T], seed: int) -> Iterator[T]:
     """Iterate over ``items``, which alone draw from global generators that began with ``seed``."""
     with use_temporary_seed(seed):
         iterator = iter(items)

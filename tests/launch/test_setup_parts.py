@@ -321,6 +321,7 @@ def test_a_bashrc_that_exits_is_named(tmp_path):
     )
 
 
+@pytest.mark.python313
 @pytest.mark.parametrize("elastic", [False, True])
 def test_torchft_is_required_only_by_an_elastic_run(elastic):
     required = {own.name: own.is_required for own in InstalledPackages(elastic).packages}

@@ -132,7 +132,7 @@ MENTIONS: dict[Any, tuple[str, ...]] = {
 }
 
 # Constructors here hand on whatever they are given, or are written by dataclasses, as are the others.
-GENERATED = ("__init__", "__repr__", "__eq__")
+GENERATED = ("__init__", "__repr__", "__eq__", "__replace__")
 
 
 def named(thing: Any) -> str:

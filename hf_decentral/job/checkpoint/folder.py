@@ -7,7 +7,7 @@ import re
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from hf_decentral.errors import CheckpointError, join_worker_messages
 from hf_decentral.job.checkpoint.disks import Gather
@@ -60,7 +60,6 @@ _RANK_FILE = re.compile(r"(?:decentral_[a-z]+|rng_state)_([0-9]+)\.[a-z]+")
 _SHARD_FILE = re.compile(r"(?:decentral_common|decentral_shard_|.*/__)([0-9]+)\w*\.(?:pt|distcp)")
 # An empty file with such a name marks a save as unfinished.
 TOKEN_GLOB = "[0-9a-f]" * 32
-T = TypeVar("T")
 
 
 class UnusableCheckpointError(Exception):
@@ -74,7 +73,7 @@ def make_run_mismatch_error(setting_name: str, saved: str, expected: str) -> Unu
     )
 
 
-def run_on_all_ranks(gather: Gather, action: Callable[[], T], error_parts: tuple[str, str, str]) -> T:
+def run_on_all_ranks[T](gather: Gather, action: Callable[[], T], error_parts: tuple[str, str, str]) -> T:
     """Call ``action`` on every rank and return its result; if it fails on any, raise on all. Collective.
 
     Args:

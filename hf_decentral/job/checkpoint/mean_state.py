@@ -59,7 +59,9 @@ def read_replica(paths: Sequence[Path]) -> Replica | None:
     if any(path.name in checksums and compute_checksum(path) != checksums[path.name] for path in paths):
         return None
     states = (read_state(path, mmap=True) for path in paths)
-    replica = [[] if MOMENTS_ARE_LOST in state else state.get("optimizers", []) for state in states]
+    replica: list[Any] = [
+        [] if MOMENTS_ARE_LOST in state else state.get("optimizers", []) for state in states
+    ]
     return replica if all(replica) and all(map(can_average, replica[0])) else None
 
 

@@ -189,7 +189,7 @@ def _verify_and_install(
     if manifest:
         sums = {name: source.crc32 for name, source in files.items() if source.crc32 is not None}
         sizes = {name: source.size for name, source in files.items()}
-        content = manifest | {
+        content: dict[str, Any] = manifest | {
             "files": manifest["files"] | sizes,
             "crc32": manifest["crc32"] | sums,
             RECEIVED: sorted({*manifest.get(RECEIVED, ()), *files}),

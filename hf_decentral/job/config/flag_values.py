@@ -6,7 +6,6 @@ import re
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from math import isfinite
-from typing import TypeVar
 
 from hf_decentral import topology
 from hf_decentral.errors import SettingsError, TopologyError, out_of_range_error, unknown_name_error
@@ -16,8 +15,6 @@ from hf_decentral.sync.codecs.gradients.formats import check_gossip_averaging
 from hf_decentral.sync.gossip import averaging
 from hf_decentral.topology.base import MAX_WORKERS, Hosts
 from hf_decentral.utils.names import split_outside_parentheses
-
-T = TypeVar("T")
 
 MAX_SEED = 2**32 - 1  # NumPy takes no larger one
 # The largest value of a flag, in every command that has it.
@@ -41,7 +38,7 @@ def check_flag_limit(flag: str, value: int) -> None:
         raise out_of_range_error(flag, value, f"at most the limit of {limit:,}", "lower it")
 
 
-def parse_list(flag: str, text: str, parse: Callable[[str], T], expected: str, advice: str) -> list[T]:
+def parse_list[T](flag: str, text: str, parse: Callable[[str], T], expected: str, advice: str) -> list[T]:
     """Parse a comma-separated list and drop duplicates; ``parse`` raises ValueError for a bad item."""
     with suppress(ValueError):
         if values := list(dict.fromkeys(parse(part) for part in split_outside_parentheses(text))):

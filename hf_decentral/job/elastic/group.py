@@ -13,7 +13,7 @@ from datetime import timedelta
 from enum import IntEnum
 from functools import partial
 from itertools import product
-from typing import Any, TypeVar
+from typing import Any
 
 import psutil
 import torch
@@ -41,7 +41,6 @@ from hf_decentral.sync.transport.lost import summarize_distributed_error
 from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.utils.network import LOOPBACK, get_local_address_for_host, join_host_port, split_host_port
 
-T = TypeVar("T")
 Job = Callable[..., Any]
 """Waits for background work and returns its result, like ``Future.result``."""
 _CONNECT_SECONDS = 30.0
@@ -151,7 +150,7 @@ class _GroupWaiter:
         self.seconds += time.monotonic() - began
         return result
 
-    def time_cuda_stream_wait(self, wait: Callable[[], T]) -> T:
+    def time_cuda_stream_wait[T](self, wait: Callable[[], T]) -> T:
         return wait()
 
     def close(self) -> None:

@@ -7,7 +7,7 @@ import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import cached_property
-from typing import Any, Protocol, TypeVar, cast
+from typing import Any, Protocol, cast
 
 import torch
 from torch import Tensor, nn
@@ -38,7 +38,6 @@ from hf_decentral.utils.log import print_status
 from hf_decentral.utils.wrappers import unwrap_compiled_and_ddp
 
 logger = logging.getLogger(__name__)
-T = TypeVar("T")
 _PROTOCOL = "16"  # raise it when messages between hosts change, the quantized ones included
 
 
@@ -214,7 +213,7 @@ class ElasticHandler(SyncHandler):
     def _prepare_optimizer_step(self) -> None:
         """Do a subclass's work just before each optimizer step. Does nothing by default."""
 
-    def _run_on_first_process(self, work: Callable[[], T]) -> T:
+    def _run_on_first_process[T](self, work: Callable[[], T]) -> T:
         """Run ``work``, which communicates with other hosts, on this host's first process; return its result
         on all local processes.
         """

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from datetime import timedelta
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
@@ -18,8 +18,6 @@ from hf_decentral.sync.transport import messages
 from hf_decentral.sync.transport.layout import create_group
 from hf_decentral.sync.transport.link.channel import Messages
 from hf_decentral.sync.transport.link.tags import ONLY_TAG
-
-T = TypeVar("T")
 
 
 class _IntraHostChannel:
@@ -51,11 +49,11 @@ class LocalProcessGroup:
         deadline = max(timedelta(seconds=comm_timeout), dist.constants.default_pg_timeout)
         self._values = create_group(backend="gloo", timeout=deadline) if processes > 1 else None
 
-    def gather(self, value: T) -> list[T]:
+    def gather[T](self, value: T) -> list[T]:
         """Gather a Python value from the host's processes over gloo, which stalls no GPU. Collective."""
         return [value] if self._values is None else messages.gather(value, self._values)
 
-    def run_on_first_process(self, work: Callable[[], T]) -> T:
+    def run_on_first_process[T](self, work: Callable[[], T]) -> T:
         """Run ``work`` on the host's first process; all its processes return the result or raise the error.
         Collective.
         """

@@ -46,10 +46,9 @@ def require_torchft() -> Any:
                 advise_installing_extra("elastic"),
             ) from error
         raise LaunchError(
-            f"torchft cannot be imported on {system} {machine} with Python {python[0]}.{python[1]} ({error})",
-            "a lighthouse needs torchft, which has wheels only for Linux x86_64 and Python up to 3.13",
-            "use such a Python, train without a lighthouse, or install Rust and protoc and build it: "
-            "pip install torchft==0.2.0",
+            f"this is Python {python[0]}.{python[1]} on {system} {machine}, for which torchft has no build",
+            "fault-tolerant training needs torchft, which runs on Linux x86_64 with Python 3.13",
+            "install the extra 'elastic' into such an environment, or train without --elastic",
         ) from error
 
 

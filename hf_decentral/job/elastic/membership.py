@@ -22,7 +22,7 @@ from concurrent.futures import TimeoutError as FutureTimeout
 from contextlib import contextmanager, suppress
 from functools import partial
 from queue import Empty
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -52,7 +52,6 @@ from hf_decentral.sync.transport.link_test import LinkBandwidth, measure_link_ba
 from hf_decentral.utils.network import split_host_port
 
 logger = logging.getLogger(__name__)
-T = TypeVar("T")
 _POLL_SECONDS = 0.05
 _SIGNAL_SECONDS = 2.0
 _REPORT_SECONDS = 15.0
@@ -244,7 +243,7 @@ class HostMembership:
             )
         )
 
-    def run_collective_with_retry(self, collective_fn: Callable[[], T]) -> T:
+    def run_collective_with_retry[T](self, collective_fn: Callable[[], T]) -> T:
         """Run the collective ``collective_fn`` and return its result, retrying on a new group whenever a host
         fails.
 

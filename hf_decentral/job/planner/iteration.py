@@ -388,6 +388,6 @@ def simulate_step_time(
     period = method.topology.period if method.topology is not None else 1
     if period is not None:  # at least three periods, so that two of them are counted
         steps = 3 * period * max(1, -(-steps // (3 * period)))
-    ends: Sequence[float] = iteration.simulate_end_times(steps).max(axis=1)
+    ends = iteration.simulate_end_times(steps).max(axis=1)
     skipped = steps // 3
     return float(ends[-1] - ends[skipped]) / (steps - skipped), iteration.sent_bytes

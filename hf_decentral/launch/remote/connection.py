@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
-from typing import Any, TypeVar, cast, get_type_hints
+from typing import Any, cast, get_type_hints
 
 from pydantic import TypeAdapter, ValidationError
 
@@ -51,7 +51,6 @@ done
 exit {status}
 """
 _NEEDS_TERMINAL = "Your SSH client doesn't support PTY"
-_Result = TypeVar("_Result")
 
 
 @cache
@@ -134,7 +133,7 @@ class AgentConnection:
             end_client(self._beside)
         return self._beside
 
-    def call(self, function: Callable[..., _Result], /, *args: object, **kwargs: object) -> _Result:
+    def call[Result](self, function: Callable[..., Result], /, *args: object, **kwargs: object) -> Result:
         """Run a function there, print its progress, and return its result.
 
         Raises:
@@ -149,7 +148,7 @@ class AgentConnection:
             raise
         result_type = get_type_hints(function)["return"]
         try:
-            return cast(_Result, TypeAdapter(result_type).validate_python(result))
+            return cast(Result, TypeAdapter(result_type).validate_python(result))
         except ValidationError:
             given = f"{self.target} gave a malformed answer to {function.__name__}"
             raise LaunchError(given, f"expected {result_type}", "do not trust that machine") from None

@@ -8,7 +8,6 @@ import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import cached_property
-from typing import ParamSpec, TypeVar
 
 from hf_decentral.errors import LaunchError
 from hf_decentral.launch.remote.agent import files, results, runs
@@ -17,9 +16,6 @@ from hf_decentral.launch.remote.agent.results import Listing, RemoteFile
 from hf_decentral.launch.remote.agent.runs import DetachedLauncher, RunStatus
 from hf_decentral.launch.remote.connection import AgentConnection
 from hf_decentral.launch.ssh.target import SshTarget
-
-_Arguments = ParamSpec("_Arguments")
-_Result = TypeVar("_Result")
 
 
 class RemoteMachine:
@@ -47,9 +43,9 @@ class RemoteMachine:
         """Whether the last connection still exists."""
         return not self._connection.exception() and self._connection.result().is_open()
 
-    def call(
-        self, function: Callable[_Arguments, _Result], *args: _Arguments.args, **kwargs: _Arguments.kwargs
-    ) -> _Result:
+    def call[**Arguments, Result](
+        self, function: Callable[Arguments, Result], *args: Arguments.args, **kwargs: Arguments.kwargs
+    ) -> Result:
         """Run a function of ``agent/`` there, and return its result, which is checked against its type."""
         with self._turn:
             if self._is_used and not (self._is_closed or self.is_connected):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from hf_decentral.sync.codecs.gradients import formats
 
@@ -13,8 +13,6 @@ SAME_LOSS_RATIO = 1.05
 """A method with at most this step ratio counts as keeping the loss."""
 WORTH_MORE_STEPS = 1.2
 """Any other method must reach the same loss this many times as soon."""
-
-Method = TypeVar("Method")
 
 
 class Cost(NamedTuple):
@@ -52,7 +50,7 @@ class Choice(NamedTuple):
     is_from_checkpoint: bool = False
 
 
-def choose_method(costs: Mapping[Method, Cost]) -> Method:
+def choose_method[Method](costs: Mapping[Method, Cost]) -> Method:
     """Return the method that ``auto`` takes. A run, its advice and the planner all ask this function.
 
     It is the most exact one within 5 % of the fastest, among those that keep the loss. One that needs more
@@ -71,7 +69,7 @@ def choose_method(costs: Mapping[Method, Cost]) -> Method:
     return rank_methods(sooner, tie_ratio)[0] if sooner else safe
 
 
-def rank_methods(costs: Mapping[Method, Cost], tie_ratio: float = TIE_RATIO) -> list[Method]:
+def rank_methods[Method](costs: Mapping[Method, Cost], tie_ratio: float = TIE_RATIO) -> list[Method]:
     """Return methods by their time to the loss; those that train badly or do not fit come last.
 
     Args:

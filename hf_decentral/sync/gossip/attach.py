@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
@@ -43,10 +43,8 @@ from hf_decentral.utils.network import COMM_TIMEOUT
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
 
-Opt = TypeVar("Opt", bound=Optimizer)
 
-
-def decentralize(
+def decentralize[Opt: Optimizer](
     optimizer: Opt,
     topology: str | Topology = "aer",
     *,

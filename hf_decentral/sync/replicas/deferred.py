@@ -7,13 +7,12 @@ Averaging, updating and copying for the next exchange then read a parameter from
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import NamedTuple, Protocol, TypeGuard, TypeVar
+from typing import NamedTuple, Protocol, TypeGuard
 
 import torch
 from torch import Tensor
 
 Tensors = tuple[Tensor, ...] | list[Tensor]
-_Step = TypeVar("_Step", bound=Callable[..., object])
 
 _STEP_MARK = "applies_deferred_averages"
 
@@ -66,7 +65,7 @@ class AveragingOptimizer(Protocol):
         """Multiply all learning rates by ``factor`` until the next call, and leave the param groups alone."""
 
 
-def applies_deferred_averages(step: _Step) -> _Step:
+def applies_deferred_averages[Step: Callable[..., object]](step: Step) -> Step:
     """Mark the ``step`` method of an :class:`AveragingOptimizer`.
 
     The mark is on the method and not on the class, because a subclass that overrides ``step`` may read or

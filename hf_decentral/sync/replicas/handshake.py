@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Sequence
 from hashlib import sha256
-from typing import TypeVar
 
 from torch import Tensor
 
@@ -23,7 +22,6 @@ from hf_decentral.sync.replicas.parameters import is_non_overlapping_and_dense, 
 from hf_decentral.sync.transport import Transport
 from hf_decentral.sync.transport.processes import gather_from_all_processes
 
-T = TypeVar("T")
 SettingRows = tuple[tuple[str, str], ...]
 """The name and value of each setting that workers compare."""
 # A process reports its settings, and the text of its error if it has one.
@@ -123,7 +121,7 @@ def _merge_shard_settings_and_errors(reports: list[_Report]) -> _Report:
     return first_settings, None
 
 
-def build_and_check_ranks_agree(
+def build_and_check_ranks_agree[T](
     transport: Transport, build_fn: Callable[[], T], list_settings: Callable[[T], SettingRows]
 ) -> T:
     """Call ``build_fn`` on every rank, and return its result or raise on all of them. Collective.

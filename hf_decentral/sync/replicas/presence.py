@@ -76,7 +76,7 @@ class _Attendance:
             return
         with suppress(RuntimeError, ValueError):  # the store or the group has gone
             # This needs a second connection, since the first may be waiting for these very workers.
-            store = self._store.clone()  # type: ignore[attr-defined]
+            store = self._store.clone()
             if absent := _list_absent(store, self._size):
                 self._warn_of_absent_workers(absent)
                 self._end_if_launcher_fails(store)

@@ -10,12 +10,11 @@ from concurrent.futures import Future
 from functools import cache
 from itertools import cycle
 from queue import SimpleQueue
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
 
-T = TypeVar("T")
 _Jobs = SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None]
 _CLOSE_SECONDS = 1.0
 # Side streams that wait in get_future(). With two, a hook prepares a bucket while the last one is in flight.
@@ -33,7 +32,7 @@ class BackgroundThread:
         self._queue: _Jobs = SimpleQueue()
         self._thread: threading.Thread | None = None
 
-    def submit(self, work: Callable[[], T]) -> Callable[..., T]:
+    def submit[T](self, work: Callable[[], T]) -> Callable[..., T]:
         """Queue a job, and return a function that waits for it like :meth:`Future.result`.
 
         A job that this thread itself submits runs at once, since waiting for it in the queue would deadlock.
@@ -53,7 +52,7 @@ class BackgroundThread:
         self._queue.put((future, work))
         return future.result
 
-    def submit_for(
+    def submit_for[T](
         self, like: torch.Tensor | None, work: Callable[[], T], lane: int | None = None
     ) -> Callable[..., T]:
         """Queue a job that computes on the device of ``like``, and may block.
@@ -111,7 +110,7 @@ def has_one_core() -> bool:
     return hasattr(os, "sched_getaffinity") and len(os.sched_getaffinity(0)) == 1
 
 
-def run_in_this_thread(work: Callable[[], T]) -> Callable[..., T]:
+def run_in_this_thread[T](work: Callable[[], T]) -> Callable[..., T]:
     """Run a CPU job now, but as a background thread would: without autocast, and keeping an error for the
     returned function.
     """
@@ -144,7 +143,7 @@ def is_on_gossip_stream() -> bool:
     return bool(torch.cuda.current_stream() == _get_stream(torch.cuda.current_device(), None))
 
 
-def run_on_side_stream(work: Callable[[], T], lane: int | None = None) -> Callable[[], T]:
+def run_on_side_stream[T](work: Callable[[], T], lane: int | None = None) -> Callable[[], T]:
     """Queue a function's kernels and NCCL calls on a side stream, after those of the current stream.
 
     Args:
@@ -167,7 +166,7 @@ def run_on_side_stream(work: Callable[[], T], lane: int | None = None) -> Callab
     return wait
 
 
-def start_without_stalling(start: Callable[[], T], tensor: torch.Tensor) -> T:
+def start_without_stalling[T](start: Callable[[], T], tensor: torch.Tensor) -> T:
     """Call a function that starts collectives on ``tensor`` and returns their future, on a side stream.
 
     In torch 2.15, NCCL's ``get_future()`` makes the calling stream wait for the collective, so the backward

@@ -83,7 +83,7 @@ class UncountedRequest(CollectiveRequest):
     """A request for something other than gradients, which ``sent_bytes`` leaves out."""
 
 
-Steps = Generator[CollectiveRequest, Tensor, None]
+Steps = Generator[CollectiveRequest, Tensor]
 
 
 class WorkerPosition(NamedTuple):

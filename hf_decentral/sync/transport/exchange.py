@@ -13,7 +13,7 @@ from concurrent.futures import TimeoutError as FutureTimeout
 from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import timedelta
 from queue import Empty, SimpleQueue
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 import torch
 from torch import Tensor
@@ -28,7 +28,6 @@ from hf_decentral.sync.transport.lost import (
     summarize_distributed_error,
 )
 
-T = TypeVar("T")
 Waits = Sequence[tuple[tuple[int, ...], Any]]
 """Pairs of the peers of an operation and its torch.distributed work handle."""
 
@@ -116,10 +115,10 @@ class Waiter(Protocol):
     def wait(self, waits: Waits, round: int) -> None:
         """Wait for work handles."""
 
-    def wait_for_background_job(self, get_result: Callable[..., T], other_workers: tuple[int, ...]) -> T:
+    def wait_for_background_job[T](self, get_result: Callable[..., T], other_workers: tuple[int, ...]) -> T:
         """Wait for a background job."""
 
-    def time_cuda_stream_wait(self, wait: Callable[[], T]) -> T:
+    def time_cuda_stream_wait[T](self, wait: Callable[[], T]) -> T:
         """Call a function that makes the current CUDA stream wait."""
 
     def close(self) -> None:
@@ -222,7 +221,7 @@ class DeadlineWaiter:
                 else:
                     work.wait()
 
-    def wait_for_background_job(self, get_result: Callable[..., T], other_workers: tuple[int, ...]) -> T:
+    def wait_for_background_job[T](self, get_result: Callable[..., T], other_workers: tuple[int, ...]) -> T:
         """Wait for a background job and return its result.
 
         The job's own communication times out by itself, so this wait has no timeout unless
@@ -245,7 +244,7 @@ class DeadlineWaiter:
             self._job_wait_began = None
             self._add_wait_time(start_time)
 
-    def time_cuda_stream_wait(self, wait: Callable[[], T]) -> T:
+    def time_cuda_stream_wait[T](self, wait: Callable[[], T]) -> T:
         """Call a function that makes the current CUDA stream wait, and time that wait on the GPU."""
         before = torch.cuda.Event(enable_timing=True)  # type: ignore[no-untyped-call]
         after = torch.cuda.Event(enable_timing=True)  # type: ignore[no-untyped-call]

@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary, ref
 
 import torch
@@ -37,7 +37,6 @@ if TYPE_CHECKING:
     from torch.nn.parallel import DistributedDataParallel
 
 logger = logging.getLogger(__name__)
-T = TypeVar("T")
 _CONNECT_TIMEOUT = timedelta(seconds=20)
 # Trials of gloo are cached by default group and network setup, since a failure takes five timeouts.
 _gloo_connection_errors: WeakKeyDictionary[Any, dict[tuple[Any, ...], str]] = WeakKeyDictionary()
@@ -187,7 +186,7 @@ def _find_gloo_connection_error() -> str:
     return next(filter(None, problems), "")
 
 
-def create_and_track_process_groups(create_groups: Callable[[], T], owner: object = None) -> T:
+def create_and_track_process_groups[T](create_groups: Callable[[], T], owner: object = None) -> T:
     """Call ``create_groups`` and return its result, recording the process groups that it creates so that they
     can be destroyed once ``owner`` (by default the result) is garbage collected. Collective.
     """

@@ -13,7 +13,7 @@ from torch import Tensor
 from hf_decentral.rounds import Row
 from hf_decentral.sync.transport.combine import HALF_DTYPES, WeightedSumCalculator, sum_decoded_messages
 from hf_decentral.sync.transport.exchange import PendingExchange
-from hf_decentral.sync.transport.wire import Send, T
+from hf_decentral.sync.transport.wire import Send
 from hf_decentral.topology.base import Topology
 from hf_decentral.topology.shards import ShardAssignment, find_sharded_rounds
 from hf_decentral.topology.traffic import count_model_copies_sent
@@ -62,7 +62,7 @@ class InMemoryTransport:
             request.round, lambda: None, partial(self._compute_weighted_sums, request, buffer)
         )
 
-    def run_in_background(self, work: Callable[[], T]) -> Callable[[], T]:
+    def run_in_background[T](self, work: Callable[[], T]) -> Callable[[], T]:
         """Return a function that runs ``work`` when its result is first needed, as there is no thread."""
         return cache(work)
 
@@ -78,7 +78,7 @@ class InMemoryTransport:
         """Gather a value from all processes; this transport has only one, so return ``[value]``."""
         return [value]
 
-    def gather_in_shard_group(self, value: T) -> list[T]:
+    def gather_in_shard_group[T](self, value: T) -> list[T]:
         """Gather a value from a model's shards; simulated workers have only one, so return ``[value]``."""
         return [value]
 

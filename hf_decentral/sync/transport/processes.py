@@ -39,7 +39,7 @@ from hf_decentral.sync.transport.link.core import Link
 from hf_decentral.sync.transport.lost import WorkerStatusStore, summarize_distributed_error
 from hf_decentral.sync.transport.messages import gather
 from hf_decentral.sync.transport.sharded import Messages, compute_shard_length, run_sharded_two_host_average
-from hf_decentral.sync.transport.wire import Send, T, Transport
+from hf_decentral.sync.transport.wire import Send, Transport
 from hf_decentral.topology.base import Topology
 from hf_decentral.topology.shards import ShardAssignment, find_sharded_rounds
 from hf_decentral.utils.network import COMM_TIMEOUT
@@ -430,7 +430,7 @@ class ProcessTransport:
         else:
             self._waiter.wait(waits, step)
 
-    def _run_and_time_cuda_stream_wait(self, wait: Callable[[], T]) -> T:
+    def _run_and_time_cuda_stream_wait[T](self, wait: Callable[[], T]) -> T:
         """Call ``wait``, which makes the current CUDA stream wait for communication, and count that as
         waiting time unless the current stream is gossip's own side stream.
         """
@@ -447,7 +447,7 @@ class ProcessTransport:
             self._receive_buffers[bucket, buffer_index, dtype] = buffer
         return buffer
 
-    def run_in_background(self, work: Callable[[], T], like: Tensor | None = None) -> Callable[[], T]:
+    def run_in_background[T](self, work: Callable[[], T], like: Tensor | None = None) -> Callable[[], T]:
         """Start ``work`` in the background, and return a function that waits for its result. It runs on a
         CUDA side stream if NCCL sends tensors on the device of ``like``, and otherwise on a thread.
         """
@@ -524,7 +524,7 @@ class ProcessTransport:
             # first process passes the values on to it.
             return values if groups.relay is None else gather(values, groups.relay)[0]
 
-    def gather_in_shard_group(self, value: T) -> list[T]:
+    def gather_in_shard_group[T](self, value: T) -> list[T]:
         """Gather a Python value from all the processes that share this worker's sharded model. Collective
         among them.
         """

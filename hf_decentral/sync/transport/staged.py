@@ -33,7 +33,7 @@ def make_completed_work() -> Work:
     """Return the handle of an operation that has succeeded."""
     done: torch.futures.Future[None] = torch.futures.Future()
     done.set_result(None)
-    work: Work = torch._C._distributed_c10d._create_work_from_future(done)  # type: ignore[attr-defined]
+    work: Work = torch._C._distributed_c10d._create_work_from_future(done)
     return work
 
 

@@ -13,7 +13,7 @@ import threading
 from collections.abc import Callable, Sequence
 from datetime import timedelta
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any
 
 from torch._C._distributed_c10d import ProcessGroupGloo, TCPStore
 
@@ -21,7 +21,6 @@ from hf_decentral.errors import LaunchError
 from hf_decentral.utils.launched import FORWARD_ATTEMPTS, FORWARD_REQUESTS, LaunchInfo, read_launch_info
 from hf_decentral.utils.network import COMM_TIMEOUT, LOOPBACK, list_listening_ports
 
-T = TypeVar("T")
 _device_lock = threading.Lock()
 
 
@@ -30,7 +29,7 @@ def is_tunnelled() -> bool:
     return bool(read_launch_info().tunnel_port)
 
 
-def open_forwarded(listen: Callable[[], tuple[T, int]], info: LaunchInfo | None = None) -> tuple[T, int]:
+def open_forwarded[T](listen: Callable[[], tuple[T, int]], info: LaunchInfo | None = None) -> tuple[T, int]:
     """Return a listener and its port, once all machines can connect to that port on their own loopback.
 
     Args:
@@ -41,7 +40,7 @@ def open_forwarded(listen: Callable[[], tuple[T, int]], info: LaunchInfo | None 
     return _open_all_forwarded(listen, info or read_launch_info(), [0])[0]
 
 
-def _open_all_forwarded(
+def _open_all_forwarded[T](
     listen: Callable[[], tuple[T, int]], info: LaunchInfo, stripes: Sequence[int]
 ) -> list[tuple[T, int]]:
     """Return a forwarded listener for each of the given ssh connections, asking for all at once."""

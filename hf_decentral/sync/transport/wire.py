@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from torch import Tensor
 
@@ -18,8 +18,6 @@ from hf_decentral.topology.base import Topology
 
 if TYPE_CHECKING:
     from hf_decentral.sync.codecs.base import Codec
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -100,7 +98,7 @@ class Transport(Protocol):
             bucket: the bucket's index, which separates the messages of different buckets.
         """
 
-    def run_in_background(self, work: Callable[[], T]) -> Callable[[], T]:
+    def run_in_background[T](self, work: Callable[[], T]) -> Callable[[], T]:
         """Start a job in the background, overlapped with compute. Jobs may communicate, and run in the order
         in which they were started.
 
@@ -121,7 +119,7 @@ class Transport(Protocol):
         hold the same shard. Collective, blocking.
         """
 
-    def gather_in_shard_group(self, value: T) -> list[T]:
+    def gather_in_shard_group[T](self, value: T) -> list[T]:
         """Gather a Python value from all the processes that share this worker's sharded model. Collective
         among them, blocking.
         """

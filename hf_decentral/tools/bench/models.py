@@ -66,7 +66,7 @@ class _SleepingLayer(nn.Module):
         self.weight = nn.Parameter(torch.zeros(rows, _COLUMNS))
 
     def forward(self, x: Tensor, gradient: Tensor, seconds: float) -> Tensor:
-        slept: Tensor = _SleepFunction.apply(x, self.weight, gradient, seconds)  # type: ignore[no-untyped-call]
+        slept: Tensor = _SleepFunction.apply(x, self.weight, gradient, seconds)
         return slept
 
 
@@ -104,7 +104,7 @@ class _MultiParameterSleepingLayer(nn.Module):
 
     def forward(self, x: Tensor, draw: Callable[[Tensor], Tensor], seconds: float) -> Tensor:
         for k, weight in enumerate(self.weights, 1):
-            x = _SleepFunction.apply(x, weight, draw(weight), seconds if k == len(self.weights) else 0.0)  # type: ignore[no-untyped-call]
+            x = _SleepFunction.apply(x, weight, draw(weight), seconds if k == len(self.weights) else 0.0)
         return x
 
 

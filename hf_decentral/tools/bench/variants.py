@@ -187,7 +187,7 @@ def _get_host_process_group(workers_per_host: int) -> Any:
     """Return the process group of this worker's host. The first call is collective."""
     import torch.distributed as dist
 
-    return dist.new_subgroups(workers_per_host)[0]  # type: ignore[no-untyped-call]
+    return dist.new_subgroups(workers_per_host)[0]
 
 
 def _build_post_local_sgd(inputs: VariantBuilderInputs) -> WrappedModelAndOptimizer:

@@ -16,7 +16,7 @@ from argparse import SUPPRESS, Action, ArgumentDefaultsHelpFormatter, ArgumentTy
 from collections.abc import Mapping, Sequence
 from dataclasses import fields
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar, get_type_hints
+from typing import Any, NamedTuple, get_type_hints
 
 from ruamel.yaml import YAML, MappingNode, Node, ScalarNode, SequenceNode
 
@@ -32,7 +32,6 @@ __all__ = ["check_minimums", "option", "parse_flags_and_recipe"]
 
 logger = logging.getLogger(__name__)
 
-S = TypeVar("S")
 _YAML_TAG_PREFIX = "tag:yaml.org,2002:"
 _DADAM_SECTION = "dadam"
 _SECTIONS = (ALLREDUCE, _DADAM_SECTION)
@@ -79,7 +78,7 @@ class _HelpFormatter(ArgumentDefaultsHelpFormatter):
         return action.help if action.default is None else super()._get_help_string(action)
 
 
-def parse_flags_and_recipe(kind: type[S], arguments: Sequence[str], description: str = "") -> S:
+def parse_flags_and_recipe[S](kind: type[S], arguments: Sequence[str], description: str = "") -> S:
     """Parse the command line into a dataclass with one field per flag; flags override ``--recipe``.
 
     Raises:

@@ -8,9 +8,7 @@ from dataclasses import asdict, fields, replace
 from pathlib import Path
 from statistics import median
 from time import perf_counter
-from typing import Any, TypedDict
-
-from typing_extensions import Unpack
+from typing import Any, TypedDict, Unpack
 
 from hf_decentral.errors import SettingsError, out_of_range_error, unknown_name_error
 from hf_decentral.job.planner import Cluster

@@ -138,8 +138,8 @@ class Block(nn.Module):
         later = torch.ones(length, length, dtype=torch.bool, device=x.device).triu(1)
         attended = scores.masked_fill(later, float("-inf")).softmax(-1) @ value
         x = x + self.out(attended.transpose(1, 2).reshape(batch, length, dim))
-        perceived: Tensor = self.perceptron(self.before_perceptron(x))
-        return x + perceived
+        x = x + self.perceptron(self.before_perceptron(x))
+        return x
 
 
 class CharGPT(nn.Module):

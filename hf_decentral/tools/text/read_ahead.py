@@ -5,16 +5,13 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Hashable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any, Generic, TypeVar
-
-Key = TypeVar("Key", bound=Hashable)
-Value = TypeVar("Value")
+from typing import Any
 
 DEPTH = 4
 """Batches that are read at once. A network disk answers several requests in the time of one."""
 
 
-class ReadAhead(Generic[Key, Value]):
+class ReadAhead[Key: Hashable, Value]:
     """A cache of the reads that will be asked for next.
 
     It holds no position in the data, so a checkpoint needs nothing of it.

@@ -19,7 +19,7 @@ def explain_version(versions: Iterable[str]) -> str:
     tested = [version.rstrip(".") for version in TESTED_VERSIONS]
     return (
         f"this run has TRL {' and '.join(sorted(set(versions)))}, and only {' and '.join(tested)} are "
-        f"supported. Install 'trl=={tested[-1]}.*' on every machine; it needs Python 3.11 or later"
+        f"supported. Install 'trl=={tested[-1]}.*' on every machine"
     )
 
 

@@ -150,6 +150,7 @@ def test_waits_and_the_choice_fall_away_and_a_pause_does_not_grow(monkeypatch, d
     assert device == "cpu" or reads == {*range(20), 33, 34}  # the other steps do not wait for a GPU
 
 
+@pytest.mark.python313
 def test_the_early_line_waits_until_a_lost_machine_is_back(monkeypatch):
     monkeypatch.setattr("hf_decentral.plugin.report.run_report.print_status", (lines := []).append)
     settings = resolve_settings(

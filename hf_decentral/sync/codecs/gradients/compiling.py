@@ -10,7 +10,7 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable, Iterable
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch.fx.experimental._config
@@ -18,7 +18,6 @@ from torch import Tensor
 
 from hf_decentral.utils.log import warn_once
 
-_Result = TypeVar("_Result")
 _Kernel = Callable[..., Any]
 _without_compiler: set[torch.device] = set()
 
@@ -66,13 +65,13 @@ class CompilableQuantizer:
         warn_once(f"Gradients are quantized without torch.compile, which is slower: {reason}")
         self._wrap_kernel = None
 
-    def _run(self, kernel: Callable[..., _Result], *args: Any) -> _Result:
+    def _run[Result](self, kernel: Callable[..., Result], *args: Any) -> Result:
         """Call a kernel, in its compiled form if there is one for these arguments."""
         if self._wrap_kernel is None:
             return kernel(*args)
         # Detached, or compiled code would be specific to the tensors that these are views of.
         args = tuple(x.detach() if isinstance(x, Tensor) else x for x in args)
-        result: _Result = self._wrap_kernel(kernel)(*args)
+        result: Result = self._wrap_kernel(kernel)(*args)
         return result
 
     def _matches_eager(self, eager: Any, tiles: Tensor, for_means: bool) -> bool:
