@@ -7,7 +7,7 @@ UNITS = np.array([size / 2**k for k in range(8) for size in (1, 0.75)][:15] + [0
 
 
 def round_to_bfloat16(values):
-    return torch.tensor(values).bfloat16().double().numpy()
+    return torch.tensor(values).float().bfloat16().double().numpy()
 
 
 def approximate_by_signs(d, has_column_scales=True):
