@@ -21,18 +21,7 @@ with zipfile.ZipFile(ARCHIVE) as archive:
     PAGES = {name: archive.read(name).decode() for name in archive.namelist() if name.endswith(".md")}
 
 # What the manual showed, and an upgrade step of the changelog replaces.
-REMOVED = {"hf_decentral.CodedAllReduce", "hf_decentral.tools.experiments.serve_former_names"}
-REMOVED_CONFIGS = {
-    "accelerate_configs/auto_ddp.yaml",
-    "accelerate_configs/cpu_one_host.yaml",
-    "accelerate_configs/decentralized_complete.yaml",
-    "accelerate_configs/gossip.yaml",
-    "accelerate_configs/gradient_compression.yaml",
-    "accelerate_configs/multi_gpu_one_host.yaml",
-    "accelerate_configs/several_hosts.yaml",
-    "accelerate_configs/several_hosts_gossip.yaml",
-    "accelerate_configs/sharded_workers.yaml",
-}
+REMOVED = set()
 # An example with one of these texts is an excerpt of a script that the page does not show.
 EXCERPTS = (
     "balance_count_labels",
@@ -97,7 +86,7 @@ def test_its_flags_of_the_training_scripts_parse(name, monkeypatch):
 
 def test_the_scripts_and_config_files_that_it_names_are_there():
     named = set(re.findall(r"(?<![\w/])(?:scripts|accelerate_configs)/[\w/]+\.\w+", "".join(PAGES.values())))
-    assert named and not [name for name in named - REMOVED_CONFIGS if not (ROOT / name).is_file()]
+    assert named and not [name for name in named if not (ROOT / name).is_file()]
 
 
 def run_alone(rank, code):

@@ -1,4 +1,4 @@
-"""A user's copies of the last release's training scripts still run, after the changelog's upgrade step."""
+"""A user's copies of the last release's training scripts still run."""
 
 import math
 import zipfile
@@ -13,8 +13,8 @@ pytestmark = pytest.mark.processes
 
 
 def run_copy(script, folder, *arguments):
-    lines = zipfile.Path(ROOT / "tests/fixtures/released_0.8.0/scripts.zip", script).read_text().splitlines()
-    (folder / script).write_text("\n".join(line for line in lines if "serve_former_names" not in line))
+    [archive] = ROOT.glob("tests/fixtures/released_*/scripts.zip")
+    (folder / script).write_text(zipfile.Path(archive, script).read_text())
     output = folder / "run"
     words = [PYTHON, str(folder / script), f"--output_dir={output}", "--max_steps=2", *arguments]
     return launches.summary_of(launches.begin(words, output), output)

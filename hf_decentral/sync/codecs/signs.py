@@ -40,7 +40,7 @@ def encode(matrices: Tensor, has_column_scales: bool = True) -> Tensor:
     """
     size = prod(matrices.shape[1:])
     scratch = matrices.new_empty(matrices.shape)
-    # Means of decoded values are often ties. Through float32, the order of a float64 sum does not decide them.
+    # Means of decoded values are often ties, which the order of a float64 sum must not decide.
     scales = _fit_scales(matrices, scratch, has_column_scales).float().bfloat16()
     # A CPU vectorizes a comparison only if its result has the operands' dtype.
     is_positive = torch.ge(matrices, 0, out=scratch).flatten(1).bool()
