@@ -8,15 +8,17 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
 from accelerate import Accelerator
 from accelerate.utils import DistributedType
 from torch import Tensor, nn
 
-from hf_decentral.sync.gossip.handle import Gossip
 from hf_decentral.utils.method_wrappers import Method
+
+if TYPE_CHECKING:
+    from hf_decentral.sync.gossip.handle import Gossip
 
 # How transformers names the models that have one label for each sample.
 _CLASSIFIERS = (

@@ -21,7 +21,12 @@ from tests import warm
 needs_namespaces = pytest.mark.needs("root", "iproute2", "nftables", "util-linux")
 needs_sshd = pytest.mark.needs("openssh-client", "openssh-server", "rsync")
 NAMES = ("alpha", "beta", "gamma", "delta")
-VARIABLES = {"OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": "", "HF_HUB_OFFLINE": "1"}
+VARIABLES = {
+    "USE_HUB_KERNELS": "0",
+    "OMP_NUM_THREADS": "1",
+    "CUDA_VISIBLE_DEVICES": "",
+    "HF_HUB_OFFLINE": "1",
+}
 PATIENCE = 300  # for a test that fails; nothing is timed
 
 

@@ -100,7 +100,7 @@ def test_windows_is_pointed_to_wsl2():
 
 @pytest.mark.processes
 def test_a_macs_packages_are_listed_for_linux(tmp_path):
-    site, on_linux = tmp_path / "site", 'kernels>=1; sys_platform == "linux"'
+    site, on_linux = tmp_path / "site", 'linux-only>=1; sys_platform == "linux"'
     install(site, "tuner", [on_linux, "mlx; sys_platform == 'darwin'", "uninstalled"], is_compiled=True)
     for name in ("mlx", "pyobjc_core"):
         install(site, name, is_compiled=True)

@@ -8,8 +8,8 @@ To torch the tensors are ``cuda:N`` tensors, so autograd, autocast, GradScaler, 
 paths; each operation runs the CPU kernel on the same memory. A machine has four GPUs, or those that
 CUDA_VISIBLE_DEVICES names. "nccl" is gloo behind NCCL's rules. Each of its calls completes before it returns,
 so workers that call communicators in different orders hang. VIRTUAL_GPU_CAPABILITY=7.5 reports a T4's
-compute capability. bitsandbytes and Triton are hidden. DeepSpeed takes its CUDA branch, without its compiled
-operations.
+compute capability. bitsandbytes, Triton and the Hub's kernels are hidden. DeepSpeed takes its CUDA branch,
+without its compiled operations.
 
 It raises as a GPU would for mixed devices, a generator of the wrong device, ``.numpy()``, a bad device index
 and integer matrix products; in NCCL for CPU or strided tensors, int16, bitwise reductions, two ranks on one

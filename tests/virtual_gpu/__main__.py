@@ -17,4 +17,5 @@ match sys.argv[1:]:
         build_extension()
         here = Path(__file__).parent
         paths = [str(here / "startup"), str(here.parents[1]), os.environ.get("PYTHONPATH")]
-        os.execvpe(command[0], command, os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, paths))})
+        variables = {"PYTHONPATH": os.pathsep.join(filter(None, paths)), "USE_HUB_KERNELS": "0"}
+        os.execvpe(command[0], command, os.environ | variables)

@@ -424,6 +424,7 @@ struct Nccl : c10d::Backend {
       : Backend(rank, size), store(s), timeout(t) {}
   const string getBackendName() const override { return "nccl"; }
   void setTimeout(std::chrono::milliseconds t) override { timeout = t; }
+  intrusive_ptr<Options> getBackendOptions() override { return make_intrusive<Options>("nccl", timeout); }
   void setSequenceNumberForGroup() override {}
   uint64_t getSequenceNumberForGroup() override { return 0; }
   bool supportsCoalescing() const override { return true; }
@@ -501,7 +502,7 @@ struct Nccl : c10d::Backend {
       RUN(all_to_all_single, {a}, {b}, o[0], i[0], m, n) W
       barrier(const BarrierOptions& x) override {  // the choice of the GPU is ProcessGroupNCCL's
     int index = !x.device_ids.empty()               ? x.device_ids[0]
-                : x.device && x.device->has_index() ? x.device->index()
+                : bound_device_id_                  ? bound_device_id_->index()
                 : !comms.empty()                    ? comms.begin()->first
                                                     : atoi(getenv("RANK") ?: "0") % count_gpus();
     comm(index).barrier()->wait();

@@ -20,6 +20,7 @@ from tests.virtual_gpu.build import TORCH, build_extension
 CARD = SimpleNamespace(name="Virtual GPU", total_memory=24 << 30, multi_processor_count=108)
 CARD.major, CARD.minor = map(int, os.environ.get("VIRTUAL_GPU_CAPABILITY", "8.0").split("."))
 MAX_GPUS = 8
+HIDDEN = ("bitsandbytes", "triton")  # they would load code for a real GPU
 _step_peaks: list[int] = []  # since the script last reset the peak; the device's own is reset in each step
 note = events.note  # device.cpp calls note() and connect()
 
@@ -34,8 +35,7 @@ class TorchFinder:
         execute = spec.loader.exec_module
 
         def execute_with_gpus(module: ModuleType) -> None:
-            sys.modules["bitsandbytes"] = None  # type: ignore[assignment]  # peft would load its CUDA library
-            sys.modules["triton"] = None  # type: ignore[assignment]  # it would look for a driver
+            sys.modules.update(dict.fromkeys(HIDDEN))
             library = str(build_extension())
             ctypes.CDLL(str(TORCH / "lib" / "libtorch_python.so"))
             ctypes.CDLL(library)

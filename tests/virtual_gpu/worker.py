@@ -80,7 +80,7 @@ def communicate() -> None:
     check_adapter()
     passed, report = verify.run_accuracy_checks(world)
     assert passed, report
-    assert any(key.startswith("nccl|_reduce_scatter") for step in events.steps for key in step)  # FSDP2's
+    assert any(key.startswith("nccl|reduce_scatter") for step in events.steps for key in step)  # FSDP2's
     check_lost_machine(stock)
 
 

@@ -108,11 +108,9 @@ def resume_files_without_archives(folder, library):
     """Return the results of resumes from a stock checkpoint, before and after a change of its format."""
 
     def convert(saved):
-        for path in [
-            *saved.rglob("*.pt"),
-            *saved.glob("pytorch_model_fsdp.bin"),
-            *saved.glob("optimizer.bin"),
-        ]:
+        for path in saved.glob(
+            "global_step*/*.pt"
+        ):  # torch 2.16 lets the stock Trainer read no other such file
             torch.save(torch.load(path, weights_only=False), path, _use_new_zipfile_serialization=False)
 
     jobs.train(folder, library, max_steps=2, **SAVES, **jobs.STOCK)
@@ -132,9 +130,8 @@ CASES = {
     "worker": (delete_what_the_run_advises, {"pattern": "decentral_worker_*.pt", **STREAM}),
     "owed": (delete_what_the_run_advises, {"pattern": "decentral_owed_*.pt", "suffix": "-wide", **INT4}),
     "ZeRO-2 format": (resume_files_without_archives, {"library": "ZeRO-2"}),
-    "unsharded format": (resume_files_without_archives, {"library": DDP}),
 }
-EXHAUSTIVE = ["plain", "ZeRO-2 rule", "owed", "unsharded format"]
+EXHAUSTIVE = ["plain", "ZeRO-2 rule", "owed"]
 
 
 @pytest.fixture(scope="module")
@@ -181,10 +178,8 @@ def test_one_message_names_the_files_that_can_go_with_the_optimizer(results, kin
         runs.assert_close(after, before)
 
 
-@pytest.mark.ci_cells("ZeRO-2")
-@pytest.mark.parametrize("library", ["ZeRO-2", DDP])
-def test_stock_files_in_the_older_format_of_torch_are_read(results, library):
-    for before, after in results[f"{library} format"]:
+def test_deepspeeds_files_in_the_older_format_of_torch_are_read(results):
+    for before, after in results["ZeRO-2 format"]:
         runs.assert_close(after, before)
 
 
@@ -194,10 +189,7 @@ def test_sharded_nodes_of_two_processes_follow_such_changes_too(tmp_path):
     runs.write_model(tmp_path / "model")
     libraries = ["ZeRO-3", "FSDP2"]
     cases = {name: (resume_edited_moments, {"library": name, "saved_by": "DDP"}) for name in libraries}
-    cases["format"] = (resume_files_without_archives, {"library": "FSDP2"})
     results = runs.run_on_nodes(2, tmp_path, cases)
     for library in libraries:
         (weights, _), (expected, _) = results[library][0]
         runs.assert_close(weights, expected, 1e-5)
-    before, after = results["format"][0]
-    runs.assert_close(after, before)

@@ -158,7 +158,6 @@ def _elastic_host(rank, store, folder, differing):
 @pytest.mark.processes
 @pytest.mark.parametrize(("differing", "steps"), [("beta", 2), ("adam_beta2", 0)])
 def test_elastic_hosts_refuse_what_spoils_the_result_and_warn_of_the_rest(tmp_path, differing, steps):
-    pytest.importorskip("torchft")
     for taken, text in hosts.run(2, _elastic_host, str(tmp_path), differing):
         assert taken == steps and (WARNING in text) == bool(steps)
         assert f"--{differing} is" in text and "0.1 on" in text and "0.5 on" in text
