@@ -7,7 +7,7 @@ import pytest
 from tests.launch.rig import Machines, needs_namespaces
 from tests.launch.worker_scripts import EXAMPLE, PACED, SLOT
 
-pytestmark = [needs_namespaces, pytest.mark.processes]
+pytestmark = [needs_namespaces, pytest.mark.processes, pytest.mark.python313]
 
 
 def test_training_survives_a_killed_machine_which_returns_with_the_same_line(tmp_path):

@@ -174,6 +174,7 @@ def test_a_drawn_interruption(seed, tmp_path, monkeypatch):
     check_law(draw_case_with_habits(seed), tmp_path, monkeypatch)
 
 
+@pytest.mark.python313
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(1 + DRAWS // 10))
 def test_a_drawn_loss_of_the_majority(seed, tmp_path, monkeypatch):

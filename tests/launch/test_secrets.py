@@ -101,7 +101,10 @@ def test_joining_takes_the_key_and_no_refusal_shows_a_token(tmp_path):
 
 @needs_namespaces
 @pytest.mark.processes
-@pytest.mark.parametrize("flags", ["--address 127.0.0.1", "--address 127.0.0.1 --elastic", ""])
+@pytest.mark.parametrize(
+    "flags",
+    ["--address 127.0.0.1", pytest.param("--address 127.0.0.1 --elastic", marks=pytest.mark.python313), ""],
+)
 def test_every_port_listens_at_the_address_of_the_run(tmp_path, flags):
     with Machines(tmp_path) as machines:
         machines.write("waits.py", WAITS)

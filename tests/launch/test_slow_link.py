@@ -8,7 +8,7 @@ import pytest
 from tests.launch.listeners import assert_private
 from tests.launch.rig import Machines, needs_namespaces, needs_sshd
 
-pytestmark = [needs_namespaces, needs_sshd, pytest.mark.processes]
+pytestmark = [needs_namespaces, needs_sshd, pytest.mark.processes, pytest.mark.python313]
 
 # Seeded apart, so that 3 MB of weights fill the link first, and then as many of gradients in each step.
 FILLS = """

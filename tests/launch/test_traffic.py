@@ -9,7 +9,7 @@ import pytest
 
 from tests.launch.rig import Machines, needs_namespaces, needs_sshd
 
-pytestmark = [needs_namespaces, needs_sshd, pytest.mark.processes]
+pytestmark = [needs_namespaces, needs_sshd, pytest.mark.processes, pytest.mark.python313]
 
 CONNECTIONS = 4
 MODEL_BYTES = 4 * 512 * 512

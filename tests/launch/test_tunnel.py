@@ -65,6 +65,7 @@ def count_tunnel_connections(machines):
     return names.count("cat")
 
 
+@pytest.mark.python313
 def test_a_lost_machine_is_dialled_again_although_its_sshd_still_holds_the_ports(tmp_path):
     with Machines(tmp_path, 2, "20mbit") as machines:
         machines.write("slot.py", SLOT.replace("os._exit(143)", "None"))  # a worker that does not end
@@ -85,6 +86,7 @@ def test_a_lost_machine_is_dialled_again_although_its_sshd_still_holds_the_ports
         assert first.end() == 0 and first.output.count("slot 0 of 2 runs") == 1, first.output
 
 
+@pytest.mark.python313
 def test_a_machine_that_is_lost_during_the_logins_returns_with_all_its_connections(tmp_path):
     logins, held = tmp_path / "logins", tmp_path / "held"
     # The first two connections of the tunnel pass, and a further one hangs.
@@ -140,6 +142,7 @@ def test_an_sshd_that_does_not_fit_and_a_taken_port_are_named(tmp_path):
         assert first.end() == 2 and f"29400 is taken on {machines.address(1)}" in first.output, first.output
 
 
+@pytest.mark.python313
 def test_an_elastic_run_ends_if_it_cannot_start_without_a_machine_that_has_given_up(tmp_path):
     with Machines(tmp_path, 2, "20mbit") as machines:
         machines.write("slot.py", f"open('prompt.txt')\n{SLOT}")

@@ -14,7 +14,7 @@ from tests.launch.base_model import save_base_model
 from tests.launch.rig import Machines, needs_namespaces, needs_sshd
 from tests.launch.worker_scripts import PACED
 
-pytestmark = [needs_namespaces, needs_sshd, pytest.mark.processes]
+pytestmark = [needs_namespaces, needs_sshd, pytest.mark.processes, pytest.mark.python313]
 ROOT = Path(__file__).parents[2]
 
 

@@ -131,6 +131,7 @@ def test_two_nodes_end_with_the_same_bits(in_ci, tmp_path, subtests):
                 torch.testing.assert_close(resumed.weights, whole.weights, rtol=0, atol=0)
 
 
+@pytest.mark.python313
 @pytest.mark.exhaustive
 def test_an_elastic_run_ends_with_the_same_bits(tmp_path):
     runs.write_model(tmp_path / "model")

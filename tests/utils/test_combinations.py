@@ -2,6 +2,7 @@
 
 import gc
 import os
+import sys
 from contextlib import ExitStack
 from functools import cache
 
@@ -249,12 +250,19 @@ def visit(rank, name, folder):
     }
 
 
+NEED_TORCHFT = [name for name, (cell, *_) in CASES.items() if ELASTIC in cell]
+
+
 @pytest.fixture(scope="module")
-def outcomes(tmp_path_factory):
+def outcomes(request, tmp_path_factory):
     """Return what each rank saw in each case. FSDP2 needs four processes, and all else two."""
+    tests = [test for test in request.session.items if test.path == request.path]
+    selected = [test.callspec.params["name"] for test in tests if "outcomes" in test.fixturenames]
+    if sys.version_info >= (3, 14):
+        selected = [name for name in selected if name not in NEED_TORCHFT]
     found = {}
     for processes in (2, 4):
-        names = [name for name, (cell, *_) in CASES.items() if (FSDP2 in cell) == (processes == 4)]
+        names = [name for name in selected if (FSDP2 in CASES[name][0]) == (processes == 4)]
         cases = {name: (name, str(tmp_path_factory.mktemp("case"))) for name in names}
         found |= run_cases(processes, visit, cases)
     return found
@@ -262,7 +270,9 @@ def outcomes(tmp_path_factory):
 
 @pytest.mark.processes
 @needs_fsdp_on_cpus
-@pytest.mark.parametrize("name", CASES)
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=[pytest.mark.python313] * (name in NEED_TORCHFT)) for name in CASES]
+)
 def test_a_run_does_what_the_table_says(outcomes, name):
     cell, _, row = CASES[name]
     if row and row[0] in REFUSED:

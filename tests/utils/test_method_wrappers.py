@@ -280,6 +280,7 @@ def workers(tmp_path_factory):
     return run(2, use_all_features, str(tmp_path_factory.mktemp("patches")), timeout=280)
 
 
+@pytest.mark.python313
 @pytest.mark.processes
 def test_a_later_patch_of_the_class_runs_inside_every_wrapper(workers, tmp_path):
     (elastic,) = hosts.run(1, use_lighthouse, str(tmp_path))

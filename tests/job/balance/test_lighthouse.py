@@ -59,6 +59,7 @@ def with_faults(rank, store, folder):
     return trained, looped, trainer.model.batches
 
 
+@pytest.mark.python313
 @pytest.mark.processes
 def test_weights_are_ddps_through_a_killed_and_a_returning_host(tmp_path):
     (expected, logs), looped = processes.run(3, with_ddp, str(tmp_path / "stock"))[0]
@@ -80,6 +81,7 @@ def gossip_with_unequal_shares(rank, store, folder):
     return list(map(len, trainer.model.batches)), take_warnings()
 
 
+@pytest.mark.python313
 @pytest.mark.processes
 def test_gossip_keeps_equal_shares_and_says_so(tmp_path):
     for rows, (warning,) in hosts.run(3, gossip_with_unequal_shares, str(tmp_path)):

@@ -55,6 +55,7 @@ def _host(rank, namespaces, first_address):
     return results
 
 
+@pytest.mark.python313
 @needs_namespaces
 @pytest.mark.processes
 def test_a_host_on_loopback_moves_to_the_network_of_the_others_or_is_refused_alone():

@@ -11,7 +11,7 @@ from benchmarks.fault_drill import Fault, FaultDrillSettings, run_drill
 from hf_decentral.errors import SettingsError
 from tests import warm
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.python313]
 
 
 @pytest.fixture(autouse=True)

@@ -20,6 +20,7 @@ def _gather(rank):
     return values, group not in (None, dist.group.WORLD) and dist.get_backend(group)
 
 
+@pytest.mark.python313
 @pytest.mark.processes
 def test_objects_avoid_the_default_group_which_is_nccl_on_gpus():
     assert run(2, _gather) == [([0, 1], "gloo")] * 2

@@ -15,7 +15,7 @@ from hf_decentral.job.elastic.group import GroupBrokenError
 from tests.job.elastic import hosts
 from tests.job.elastic.loops import Model, prepared, take_step, weights
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.python313]
 STEPS = 100_000  # the hosts agree on an earlier end
 
 

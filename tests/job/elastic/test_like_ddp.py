@@ -150,6 +150,7 @@ def with_lighthouse(rank, store, folder):
     return results
 
 
+@pytest.mark.python313
 @pytest.mark.processes
 def test_rows_weights_buffers_and_logged_losses(tmp_path):
     stock = processes.run(3, with_ddp, str(tmp_path / "stock"))

@@ -18,7 +18,7 @@ from tests.job.elastic.loops import weights
 from tests.job.elastic.trainers import COMMON, DATA, Scored
 from tests.launch.rig import wait_until
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.python313]
 # Three steps an epoch. No evaluation improves enough on the first, so the third ends the training.
 SETTINGS = COMMON | {"max_steps": 12, "slots": 2, "save_strategy": "no", "metric_for_best_model": "loss"}
 BY_STEP, BY_EPOCH = {"eval_strategy": "steps", "eval_steps": 2}, {"eval_strategy": "epoch"}

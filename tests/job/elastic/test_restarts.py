@@ -27,7 +27,7 @@ from tests.job.elastic.loops import ROWS, Model, StopAtOnce, prepared, take_step
 from tests.job.elastic.trainers import COMMON, DATA, Scored, trainer
 from tests.plugin import loops
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.python313]
 
 
 def _again(rank, store, folder):

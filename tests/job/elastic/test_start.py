@@ -20,7 +20,7 @@ from tests.job.elastic.loops import ROWS, Model, take_step
 from tests.plugin import loops
 from tests.trainer import runs
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.python313]
 SETTINGS = {"max_steps": 3, "optim": "adamw_torch", "save_strategy": "steps", "save_steps": 2}
 SENT = "sync_transfer_bytes"
 

@@ -20,7 +20,7 @@ from hf_decentral.job.elastic.group import GroupBrokenError
 from tests.job.elastic import hosts
 from tests.job.elastic.loops import ROWS, Model, StopAtOnce, prepared, take_step, wait_for_newcomer, weights
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.python313]
 
 
 def miss_the_end_of_the_next_barrier(group, store):

@@ -17,7 +17,7 @@ from tests.job.elastic.launched import Crash, as_launched, lora_model, meet
 from tests.job.elastic.loops import Model, prepared, take_step, wait_for_newcomer, weights
 from tests.trainer import runs
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.python313]
 STEPS = {"max_steps": 8, "gradient_accumulation_steps": 2}
 
 

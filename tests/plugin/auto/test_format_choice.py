@@ -231,6 +231,7 @@ def resume_under_a_lighthouse(rank, store, folder):
     return weights(trainer.model)
 
 
+@pytest.mark.python313
 @pytest.mark.processes
 def test_a_host_without_the_checkpoint_gets_its_format_from_the_others(tmp_path):
     assert torch.equal(*elastic_hosts.run(2, resume_under_a_lighthouse, str(tmp_path)))

@@ -155,6 +155,7 @@ def _elastic_host(rank, store, folder, differing):
     return trainer.state.global_step, seen.text
 
 
+@pytest.mark.python313
 @pytest.mark.processes
 @pytest.mark.parametrize(("differing", "steps"), [("beta", 2), ("adam_beta2", 0)])
 def test_elastic_hosts_refuse_what_spoils_the_result_and_warn_of_the_rest(tmp_path, differing, steps):

@@ -301,12 +301,14 @@ def train_named_format_under_a_lighthouse(rank, store, folder):
     return join_trained(trainer.model)
 
 
+@pytest.mark.python313
 @pytest.mark.processes
 def test_elastic_hosts_can_be_told_to_send_twice(tmp_path):
     first, second = elastic_hosts.run(2, train_named_format_under_a_lighthouse, str(tmp_path))
     assert torch.equal(first, second) and not torch.equal(first, join_trained(make_model()))
 
 
+@pytest.mark.python313
 @pytest.mark.processes
 def test_elastic_hosts_begin_and_stay_below_four_bits(tmp_path):
     first, second = elastic_hosts.run(2, train_under_a_lighthouse, str(tmp_path))

@@ -114,6 +114,7 @@ def _train_with_a_lighthouse(rank, store):
     return said
 
 
+@pytest.mark.python313
 @pytest.mark.processes
 def test_each_host_of_an_elastic_run_compares_with_itself():
     for said in hosts.run(3, _train_with_a_lighthouse):

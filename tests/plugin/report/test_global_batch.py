@@ -84,6 +84,7 @@ def start_elastic_runs(rank, store, folder):
     return take_lines()
 
 
+@pytest.mark.python313
 @pytest.mark.processes
 def test_an_elastic_run_counts_all_machines(tmp_path):
     loop, trainer = hosts.run(3, start_elastic_runs, str(tmp_path))[0]

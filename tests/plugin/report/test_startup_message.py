@@ -86,6 +86,7 @@ def start_elastic_run(rank, store, folder):
     return "\n".join(record.getMessage() for record in log.buffer)
 
 
+@pytest.mark.python313
 def test_a_fault_tolerant_run_counts_all_machines(tmp_path):
     text = hosts.run(3, start_elastic_run, str(tmp_path))[0]
     assert "expect about 1.39 times" in text  # between the rows for two and four workers

@@ -380,6 +380,7 @@ def check_elastic_contract(rank, store, folder, name):
     store.wait(["0 ended", "1 ended"])
 
 
+@pytest.mark.python313
 @pytest.mark.parametrize("name", ELASTIC)
 def test_contract_with_a_lighthouse(tmp_path, name):
     hosts.run(2, check_elastic_contract, str(tmp_path), name)

@@ -72,6 +72,7 @@ def test_time_only_reports_no_memory(tmp_path: Path):
         run("bench", ["--memory", "--time-only"])
 
 
+@pytest.mark.python313
 @pytest.mark.processes
 def test_on_loopback_with_everything(tmp_path: Path):
     words = [*VERB, "--hosts", "2", "--workers_per_host", "1", "--model", "gpt2-nano", "--block_size", "8"]
@@ -189,9 +190,9 @@ def test_help_explains_the_flags():
     )
 
 
+@pytest.mark.python313
 @pytest.mark.processes
 def test_accumadam_is_compared_with_adamw_and_the_rival(tmp_path: Path):
-    pytest.importorskip("decent_dp")
     variants = "decent_dp:complete,complete,complete+unfused"
     words = [*VERB, *SHORT, "--hosts", "2", "--accumadam", "--time-only", "--variants", variants]
     none, rival, *ours = measured(words, tmp_path / "result.json")[0]["cases"]

@@ -209,6 +209,7 @@ def train_with_faults(rank, store, folder):
     return run
 
 
+@pytest.mark.python313
 @pytest.mark.processes
 def test_a_lost_and_a_returning_machine_change_nothing(alone, tmp_path):
     first, killed, _, returned = hosts.run(4, train_with_faults, str(tmp_path))

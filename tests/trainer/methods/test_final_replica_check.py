@@ -45,5 +45,6 @@ def _train_with_lighthouse(rank, store, folder):
     return weights(own.model)
 
 
+@pytest.mark.python313
 def test_hosts_of_a_lighthouse_are_repaired_in_the_last_step(tmp_path):
     assert torch.equal(*hosts.run(2, _train_with_lighthouse, str(tmp_path)))

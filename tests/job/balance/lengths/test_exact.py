@@ -264,6 +264,7 @@ def train_with_faults(rank, store, folder):
     return run | {"shares_tokens": faults.trainer.plugin.handler.state.shares.by_tokens}
 
 
+@pytest.mark.python313
 def test_a_failed_and_a_returning_machine_change_nothing(tmp_path):
     (expected,) = processes.run(1, train_ten_steps, str(tmp_path))
     first, killed, _, returned = hosts.run(4, train_with_faults, str(tmp_path))

@@ -110,6 +110,7 @@ def assert_follow_or_stop(results, alone, tolerance, stops):
             assert measure_error(workers[0], alone[name]) <= tolerance, name
 
 
+@pytest.mark.python313
 def test_elastic_machines_follow_or_stop_before_a_wrong_step(alone, tmp_path):
     first, second = hosts.run(2, run_elastic, str(tmp_path))
     stops = {"Unfreezes": (2, "unfrozen"), "WeightsOutside": (0, "8 are in prepared models")}
