@@ -98,6 +98,10 @@ RANGES = $(shell grep -oE '"(accelerate|torch|transformers)>=[^"]+"' pyproject.t
 TESTS ?= tests/trainer tests/plugin tests/sync/handlers tests/sync/transport tests/utils/test_patch_list.py \
 	tests/compat/test_old_states.py tests/optimizers/test_accum_kernel.py tests/optimizers/check_triton_kernel.py
 SITE  := -c 'import sysconfig; print(sysconfig.get_path("purelib"))'
+BASE = $(BIN)
+# The oldest torch has no build for Python 3.15.
+oldest: $(VENV313)/ready
+oldest: BASE = $(VENV313)/bin
 oldest: WANTED = $(subst >=,==,$(RANGES))
 # A new TRL fails tests/trainer/trl/test_trainers.py until trainer/trl/table.py has been checked against it.
 newest: WANTED = $(RANGES) trl
@@ -120,8 +124,8 @@ clients:
 
 # An environment that also sees .venv, so pip installs only what differs.
 define create_environment
-	$(BIN)/python -m venv --without-pip $(1)
-	echo "import site; site.addsitedir('$$($(BIN)/python $(SITE))')" > "$$($(1)/bin/python $(SITE))/base.pth"
+	$(BASE)/python -m venv --without-pip $(1)
+	echo "import site; site.addsitedir('$$($(BASE)/python $(SITE))')" > "$$($(1)/bin/python $(SITE))/base.pth"
 endef
 
 # For oldest and newest, torch differs too: several GB.

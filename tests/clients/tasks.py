@@ -26,7 +26,7 @@ LEFT_OUT = {
     "AutoModelForImageMatting": NO_LOSS,
     "AutoModelForNormalEstimation": NO_LOSS,
     "AutoModelForPointmapEstimation": NO_LOSS,
-    "AutoModelForRNNT": "its loss needs torchaudio, whose default wheel needs a CUDA build of torch",
+    "AutoModelForRNNT": "its loss needs torchaudio, which the tests do not install",
 }
 
 # Matrices of 32 x 32 are just large enough to be quantized.

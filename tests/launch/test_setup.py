@@ -31,7 +31,7 @@ RECORDS = """
 import json, os, time
 with open(".seen", "w") as file:
     json.dump(dict(os.environ), file)
-print("recorded", os.environ["RANK"], flush=True)
+print("recorded " + os.environ["RANK"], flush=True)
 while os.path.exists(".wait"):
     time.sleep(0.05)
 """

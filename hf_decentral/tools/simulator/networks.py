@@ -138,8 +138,8 @@ class Block(nn.Module):
         later = torch.ones(length, length, dtype=torch.bool, device=x.device).triu(1)
         attended = scores.masked_fill(later, float("-inf")).softmax(-1) @ value
         x = x + self.out(attended.transpose(1, 2).reshape(batch, length, dim))
-        x = x + self.perceptron(self.before_perceptron(x))
-        return x
+        output: Tensor = x + self.perceptron(self.before_perceptron(x))
+        return output
 
 
 class CharGPT(nn.Module):
