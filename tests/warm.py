@@ -25,6 +25,7 @@ import gc
 import importlib.metadata
 import inspect
 import io
+import linecache
 import marshal
 import multiprocessing.connection
 import os
@@ -603,6 +604,8 @@ def _main(words: list[str]) -> None:
         runpy._run_module_as_main(words[1])  # type: ignore[attr-defined]
     elif words[0] == "-c":
         sys.argv, sys.path[0] = ["-c", *words[2:]], ""
+        lines = words[1].splitlines(keepends=True)
+        linecache.cache["<string>"] = len(words[1]), None, lines, "<string>"  # tracebacks show the code
         exec(compile(words[1], "<string>", "exec"), main.__dict__)
     else:
         path = os.path.join(os.getcwd(), words[0])

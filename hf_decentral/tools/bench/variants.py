@@ -220,7 +220,7 @@ def _build_decent_dp(inputs: VariantBuilderInputs) -> WrappedModelAndOptimizer:
     except ImportError as error:
         raise LaunchError(
             "decent_dp is not installed",
-            "the variants decent_dp:TOPOLOGY measure the package of the paper's authors",
+            "the variants decent_dp:TOPOLOGY measure the paper's own package, which needs Python 3.13",
             f"{advise_installing_extra('rivals')}, or leave them out; the others are measured",
         ) from error
     logger.disable("decent_dp")

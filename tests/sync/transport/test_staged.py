@@ -1,4 +1,4 @@
-"""The tunnel's group on CPU tensors, for every version of torch. The virtual GPUs need torch 2.13."""
+"""The tunnel's group on CPU tensors, for every version of torch. The virtual GPUs need torch 2.16."""
 
 import os
 from datetime import timedelta
