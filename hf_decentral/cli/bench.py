@@ -38,8 +38,9 @@ class BenchCommand(BenchmarkSettings):
 
     Compare with ddp_tuned, since a small model hardly overlaps in DDP's default buckets. ddp_powersgd:4 sets
     PowerSGD's rank, and post_local_sgd:8 a period. hsdp and +fsdp shard inside each host, and +whole sends
-    one bucket. decent_dp is the package of the paper's authors, from the extra "rivals". Formats below 4 bits
-    need --shapes real or scaled. Without netem, --latency uses a relay that cannot fill a fast link.
+    one bucket. decent_dp is the package of the paper's authors, from the extra "rivals" on Python 3.13.
+    Formats below 4 bits need --shapes real or scaled. Without netem, --latency uses a relay that cannot fill
+    a fast link.
     allreduce+auto needs --warmup 6 to make its choice.
 
     The columns, with their keys in --json:

@@ -85,7 +85,7 @@ class LaunchCommand:
         metavar="HOST[:PORT],...",
         **_RENTAL_PANEL,
     )
-    elastic: bool = option("Keep training when a machine fails, and let it rejoin.", False)
+    elastic: bool = option("Keep training when a machine fails, and let it rejoin. Needs Python 3.13.", False)
     dry_run: bool = option("Print the plan of --setup and the equivalent commands, and start nothing.", False)
     include: list[str] | None = option("Also copy this path or pattern.", metavar="PATH", **_SETUP_PANEL)
     exclude: list[str] | None = option("Do not copy this path or pattern.", metavar="PATH", **_SETUP_PANEL)

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import argparse
 import logging
+import multiprocessing
 import os
 import runpy
 import sys
@@ -155,6 +156,7 @@ def _patch_libraries_for_script(options: Mapping[str, str], script_args: Sequenc
 
     marker = mark_worker(options)
     declare_saved_paths()
+    _start_processes_by_fork()
     has_had_process_group = Event()
     call_after_import("torch", partial(_patch_torch_distributed, has_had_process_group))
     try:
@@ -179,6 +181,15 @@ def _patch_libraries_for_script(options: Mapping[str, str], script_args: Sequenc
         if not marker.is_subprocess:
             with suppress(OSError):
                 os.remove(marker.receipt)
+
+
+def _start_processes_by_fork() -> None:
+    """Make ``fork`` the default start method. The script can still choose another.
+
+    The fork server of Python 3.14 would run the script's top level again, without our flags and seeds.
+    """
+    if sys.platform == "linux":
+        multiprocessing.context._default_context._default_context = multiprocessing.get_context("fork")  # type: ignore[attr-defined]
 
 
 def run_script(path: Path, script_args: Sequence[str], options: Mapping[str, str] | None = None) -> None:

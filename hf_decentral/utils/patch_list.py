@@ -240,6 +240,7 @@ PATCHES = {
     "argparse:ArgumentParser": [Patch("script_patches", "parse_args parse_known_args", _SCRIPTS)],
     "builtins": [Patch("script_patches.single_gpu.files", "open", _SCRIPTS)],
     "io": [Patch("script_patches.single_gpu.files", "open", _SCRIPTS)],
+    "multiprocessing.context": [Patch("script_patches", "_default_context", _SCRIPTS)],
     "multiprocessing.process:BaseProcess": [Patch("script_patches.patches", "run", _SCRIPTS)],
     "os": [
         Patch(

@@ -328,6 +328,12 @@ def test_torchft_is_required_only_by_an_elastic_run(elastic):
     assert required["torchft"] == elastic and required["bitsandbytes"] and not required["pytest"]
 
 
+def test_an_elastic_run_takes_no_remote_python_without_torchft():
+    assert InstalledPackages().supports_python("3.15")
+    elastic = InstalledPackages(elastic=True)
+    assert elastic.supports_python("3.13") and not elastic.supports_python("3.15")
+
+
 @pytest.mark.processes
 @pytest.mark.parametrize(
     "login",

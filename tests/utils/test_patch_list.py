@@ -90,11 +90,11 @@ for module_name, module in sys.modules.copy().items():
     if module_name.partition(".")[0] not in sys.stdlib_module_names:
         continue
     owners = {module_name: module}
-    for kind in vars(module).values():
+    for kind in list(vars(module).values()):  # looking at a lazy import may add a name
         if isinstance(kind, type) and kind.__module__ == module_name:
             owners[f"{module_name}:{kind.__name__}"] = kind
     for owner, target in owners.items():
-        for name, value in vars(target).items():
+        for name, value in list(vars(target).items()):
             while value is not None:  # another library may have wrapped the patch
                 function = value.__func__ if isinstance(value, types.MethodType) else value
                 is_function = isinstance(function, types.FunctionType)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import chain, cycle, islice, tee
+from itertools import batched, chain, cycle, islice, tee
 from typing import Any
 
 import torch
@@ -164,5 +164,4 @@ def _agree_on_epoch_seed(epoch: int, gather: Gather) -> int:
 
 def iterate_in_chunks(items: Iterable[Any], size: int) -> Iterator[list[Any]]:
     """Yield lists of ``size`` items; the last may be shorter."""
-    iterator = iter(items)
-    return iter(lambda: list(islice(iterator, size)), [])
+    return map(list, batched(items, size, strict=False))

@@ -7,7 +7,6 @@ collective once all have finished, or the heartbeat has stopped. So that collect
 from __future__ import annotations
 
 import time
-from concurrent.futures import TimeoutError as FutureTimeout
 from contextlib import suppress
 from functools import partial
 from threading import Event, Thread
@@ -57,7 +56,7 @@ class DiskBarrier:
         """Return when no other rank is writing."""
         self._expected_arrivals += dist.get_world_size()
         self._is_waiting = True
-        with suppress(RuntimeError, FutureTimeout):
+        with suppress(RuntimeError, TimeoutError):
             self._wait_for_arrivals()
         self._is_waiting = False
 

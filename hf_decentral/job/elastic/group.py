@@ -7,7 +7,6 @@ import socket
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
-from concurrent.futures import TimeoutError as FutureTimeout
 from contextlib import AbstractContextManager, contextmanager
 from datetime import timedelta
 from enum import IntEnum
@@ -216,7 +215,7 @@ class HostGroup:
         def wait(timeout: float | None = None) -> None:
             try:
                 job(self._timeout if timeout is None else timeout)
-            except FutureTimeout:
+            except TimeoutError:
                 if time.monotonic() < deadline:
                     raise
                 raise GroupBrokenError(f"no connection within {self._timeout:g} s") from None

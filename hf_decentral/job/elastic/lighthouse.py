@@ -28,6 +28,8 @@ _QUORUM_SECONDS = 4.0
 _QUORUM_ROUND_TRIPS = 3
 _DAY_MS = 86_400_000
 _EXTENSION = "torchft._torchft"
+TORCHFT_PYTHON = "3.13"
+"""The only supported Python for which torchft has a build, as in pyproject.toml."""
 
 
 def require_torchft() -> Any:
@@ -38,17 +40,17 @@ def require_torchft() -> Any:
     except ImportError as error:
         system = platform.system()
         machine = platform.machine()
-        python = sys.version_info[:2]
-        if (system, machine) == ("Linux", "x86_64") and python < (3, 14):  # as in pyproject.toml
+        python = "{}.{}".format(*sys.version_info[:2])
+        if (system, machine, python) == ("Linux", "x86_64", TORCHFT_PYTHON):
             raise LaunchError(
                 f"torchft cannot be imported ({error})",
                 "fault-tolerant training needs the extra 'elastic'",
                 advise_installing_extra("elastic"),
             ) from error
         raise LaunchError(
-            f"this is Python {python[0]}.{python[1]} on {system} {machine}, for which torchft has no build",
-            "fault-tolerant training needs torchft, which runs on Linux x86_64 with Python 3.13",
-            "install the extra 'elastic' into such an environment, or train without --elastic",
+            f"this is Python {python} on {system} {machine}, for which torchft has no build",
+            f"training through failures needs torchft, and so Linux x86_64 with Python {TORCHFT_PYTHON}",
+            "install the extra 'elastic' into such an environment, or leave out --elastic and `lighthouse`",
         ) from error
 
 

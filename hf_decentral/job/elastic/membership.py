@@ -18,7 +18,6 @@ import secrets
 import signal
 import time
 from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import TimeoutError as FutureTimeout
 from contextlib import contextmanager, suppress
 from functools import partial
 from queue import Empty
@@ -198,7 +197,7 @@ class HostMembership:
     def _wait_for_job(self, job: Job) -> Any:
         while True:
             self._monitor.active_at = time.monotonic()
-            with suppress(FutureTimeout):
+            with suppress(TimeoutError):
                 return job(_POLL_SECONDS)
             if not self.ending and time.monotonic() - self._waiting_since > _SILENT_SECONDS:
                 _raise_if_sigterm_received()

@@ -77,8 +77,6 @@ class FirstLauncher(MachineLauncher):
         Returns:
             The exit status, and why not to ask a machine of ``--ssh`` for its files, by position.
         """
-        if self._options.elastic:
-            lighthouse.require_torchft()
         with self._offer_setup_after_errors(), self._resources:
             return self._train(reason_to_tunnel)
 

@@ -10,6 +10,7 @@ from contextlib import ExitStack, closing, nullcontext
 from dataclasses import replace
 
 from hf_decentral.errors import LaunchError
+from hf_decentral.job.elastic.lighthouse import require_torchft
 from hf_decentral.launch import addresses
 from hf_decentral.launch.guard import RUN_LOCK_VARIABLE
 from hf_decentral.launch.job.detached import DetachedTraining
@@ -90,6 +91,8 @@ def _run_job(
     if options.is_detached:
         with closing(MachineGroup([target.forbid_agent() for target in targets])) as group:
             return Job(options, program, group, folder).run(DetachedTraining(options, group, folder.id))
+    if options.elastic and not options.join:
+        require_torchft()  # before a machine is set up
     # The run's timeout is not known yet. The launcher ends a connection itself when its machine is lost.
     with closing(MachineGroup(targets, math.inf)) as group, ExitStack() as resources:
         return Job(options, program, group, folder).run(LocalTraining(options, program, group, resources))

@@ -9,7 +9,6 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import TimeoutError as FutureTimeout
 from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import timedelta
 from queue import Empty, SimpleQueue
@@ -234,10 +233,10 @@ class DeadlineWaiter:
         try:
             # The wait polls, since another thread may shorten the deadline meanwhile.
             while self._get_seconds_to_shortened_deadline() > _POLL_SECONDS:
-                with suppress(FutureTimeout):
+                with suppress(TimeoutError):
                     return get_result(_POLL_SECONDS)
             return get_result(self._get_seconds_to_shortened_deadline())
-        except FutureTimeout as error:
+        except TimeoutError as error:
             _, round, peers = min(list(self._active_waits.values()), default=(start_time, -1, other_workers))
             raise self._notes.make_peer_lost_error(peers, round, "this process ends") from error
         finally:

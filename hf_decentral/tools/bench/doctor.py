@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import platform
 import shutil
 import socket
 import subprocess
@@ -85,7 +86,7 @@ def check_torch_build(environment: Mapping[str, str]) -> Iterator[CheckResult]:
 
 def check_dependencies_installed(environment: Mapping[str, str]) -> Iterator[CheckResult]:
     """Check that the required libraries are installed in tested versions, and report those."""
-    versions = [f"hf-decentral {__version__}"]
+    versions = [f"hf-decentral {__version__}", f"Python {platform.python_version()}"]
     for name in ("accelerate", "transformers", "datasets", "tokenizers"):
         try:
             version = metadata.version(name)

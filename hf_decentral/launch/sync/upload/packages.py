@@ -13,6 +13,7 @@ from packaging.requirements import InvalidRequirement, Requirement
 from packaging.specifiers import SpecifierSet
 from packaging.utils import canonicalize_name
 
+from hf_decentral.job.elastic.lighthouse import TORCHFT_PYTHON
 from hf_decentral.launch.remote.agent.additions import PART_OF_TORCH, Additions
 from hf_decentral.launch.remote.agent.environment import Package
 from hf_decentral.launch.sync.upload import wheels
@@ -48,6 +49,7 @@ class InstalledPackages:
         self, elastic: bool = False, folder: WorkingFolder | None = None, requested: Sequence[str] = ()
     ) -> None:
         self._remote_markers = {} if platform.system() == "Linux" else _LINUX
+        self._elastic = elastic
         self._folder = folder
         self._local: dict[str, wheels.LocalPackage] = {}
         self._found: dict[str, metadata.Distribution] = {}
@@ -145,7 +147,9 @@ class InstalledPackages:
         return {path: why for package in self._local.values() for path, why in package.held_back.items()}
 
     def supports_python(self, version: str) -> bool:
-        """Return whether all required packages admit a Python such as ``3.12``."""
+        """Return whether all required packages admit a Python such as ``3.14``."""
+        if self._elastic and version != TORCHFT_PYTHON:  # torchft's metadata admits Pythons without a build
+            return False
         ranges = (self._found[name].metadata.get_all("Requires-Python") or () for name in self._required)
         return all(f"{version}.99" in SpecifierSet(own) for found in ranges for own in found)
 
