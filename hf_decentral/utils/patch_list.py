@@ -1,7 +1,7 @@
 """Every patch of another library or of Python's own, and the check that what it relies on still exists.
 
 Many of these names are private. If one were renamed, its replacement might never run, and nothing would fail.
-The same check covers the private names of Accelerate and transformers that the package only reads.
+The same check covers the libraries' private names that the package only reads.
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ PATCHES = {
         ),
         Patch(
             "sync.allreduce.reducer.wrapper",
-            "will_sync_module_buffers _sync_buffers join_hook",
+            "will_sync_module_buffers join_hook",
             _ANY_GRADIENT,
         ),
         Patch(
@@ -259,6 +259,7 @@ _PUBLIC = "the library has a public name for it"
 
 # We use these private members of each class without patching them.
 PRIVATE_NAMES = {
+    "torch.nn.parallel:DistributedDataParallel": [Patch("sync.allreduce.reducer", "_sync_buffers", _PUBLIC)],
     "accelerate.state:AcceleratorState": [Patch("plugin", "_shared_state", _PUBLIC)],
     "accelerate.state:PartialState": [Patch("script_patches", "_shared_state", _SCRIPTS)],
     "accelerate.state:GradientState": [Patch("job.balance", "_set_sync_gradients", _UNEVEN)],
