@@ -118,6 +118,7 @@ def test_a_flag_of_the_launcher_after_the_script_is_pointed_out(typed):
     assert code == 0 and output.count("goes to the script") == output.count("--elastic goes to") == 1
 
 
+@pytest.mark.python313
 def test_a_dry_run_with_elastic_names_the_lighthouse_and_the_slots(typed):
     code, output = typed("launch --machines 3 --elastic --address 192.0.2.1 --optim dsgd --dry-run train.py")
     assert code == 0 and "hf-decentral lighthouse --bind 192.0.2.1:29510" in output
