@@ -141,6 +141,16 @@ def train(folder, body=Script.step, steps=range(STEPS), **options):
     return script.finish(folder)
 
 
+def read_behind_the_others(folder, **options):
+    """The last worker has skipped two steps, and reads only after the one that needs none of its turns."""
+    script = Script(skips=(2, 3), **options)
+    for step in range(4):
+        script.step(step)
+    time.sleep(1 if script.skips else 0)
+    script.model.state_dict()
+    return script.finish()
+
+
 def step_and_log(script, step):
     script.accelerator.gather(script.step(step)[None])
 

@@ -60,6 +60,10 @@ EXTRA_PASSES = {
 # On two nodes of two processes.
 NODE_LOOPS = {
     "unmodified nodes": (UNMODIFIED, {"is_main_late": True, **STREAM}),
+    "late reader": (
+        loops.read_behind_the_others,
+        {"library": "GPUs", "topology": "ring", "comm_timeout": 15},
+    ),
     "ZeRO": (train, {"library": "ZeRO", "body": loops.step_engine, **STREAM}),
 }
 
@@ -96,6 +100,10 @@ def check_one_model(processes, turns, assert_evaluated=assert_equal):
         assert_equal(own.get("saved", own["weights"]), own["weights"])
         assert_close_to(own.get("saved early"), own["weights"])
         assert_evaluated(own.get("evaluated"), processes[0].get("evaluated"))
+
+
+def test_a_reader_that_lacks_turns_is_answered_before_one_that_is_ahead(results):
+    check_one_model(results["late reader"], [4])
 
 
 def check_cell(processes, exchange):

@@ -38,6 +38,7 @@ class Note(NamedTuple):
         steps: the steps that its weights include.
         stream_steps: the step of each stream whose shared model it offers.
         streamed: the names of the tensors that those models cover.
+        is_blocked: whether it cannot reach the readers' step yet, so that the round has no answer.
     """
 
     is_reader: bool = False
@@ -46,6 +47,7 @@ class Note(NamedTuple):
     tensors: Mapping[str, TensorNote] = {}
     stream_steps: Sequence[int] = ()
     streamed: Sequence[str] = ()
+    is_blocked: bool = False
 
 
 class Connections(NamedTuple):
@@ -74,6 +76,8 @@ def compute_means(
         notes: those of all processes.
         values: this process's tensors. The streams may overwrite those that they cover.
     """
+    if any(note.is_blocked for note in notes):
+        return {}
     contributors = _choose_contributors(notes)
     offering = [note for note in notes if note.tensors]
     offered = {name: [notes[rank].tensors[name] for rank in ranks] for name, ranks in contributors.items()}
@@ -110,6 +114,8 @@ def compute_means(
 
 def is_trained_model_for(own: Note, notes: Sequence[Note]) -> bool:
     """Return whether the result of :func:`compute_means` is what a process would have asked for."""
+    if any(note.is_blocked for note in notes):
+        return False
     if own.steps > min(note.steps + note.skipped for note in notes):
         return False
     if own.is_reader:

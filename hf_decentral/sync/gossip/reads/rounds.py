@@ -37,6 +37,7 @@ from hf_decentral.sync.transport.nodes import NodeRanks
 
 POLL_SECONDS = 0.002
 _HEARTBEAT_SECONDS = 0.5  # between the rounds with which an ended process asks whether it is still needed
+_BLOCKED_SECONDS = 2.0  # after which a process that waits for another worker has a round begin again
 _FOREVER = timedelta(days=3650)
 _WAKE_TAG = tags.get_first_channel_tag(1)
 
@@ -190,12 +191,20 @@ class ReadRounds:
 
     def _answer(self, number: int, requests: Sequence[Request]) -> None:
         """Wait until this process's weights are those of the readers' point in the script, and offer them."""
-        steps = max(request.position.steps for request in requests)
-        writers = [request.position for request in requests if request.has_written]
+        # The earliest readers come first, since the others may need their turns to reach a later point.
+        steps = min(request.position.steps for request in requests)
+        earliest = [request for request in requests if request.position.steps == steps]
+        writers = [request.position for request in earliest if request.has_written]
+        deadline = time.monotonic() + _BLOCKED_SECONDS
         while self.request is None and not (self.has_ended or self.is_closed):
             # What a reader has written, this script may write too before it reads, or goes past that point.
             if activity.position.steps >= steps and all(map(activity.position.is_past, writers)):
                 break
+            is_blocked = activity.position.steps < steps and not activity.has_complete_weights
+            if is_blocked and time.monotonic() > deadline:
+                # The awaited worker may have begun a read since, which only a new round would see.
+                self.connections.everybody.gather(Note(is_blocked=True))
+                return
             time.sleep(POLL_SECONDS)
 
         own = self.request
