@@ -126,6 +126,14 @@ def test_a_dry_run_with_elastic_names_the_lighthouse_and_the_slots(typed):
     assert output.count("hf_decentral.run --optim dsgd train.py") == 3
 
 
+def test_elastic_without_torchft_is_refused_before_a_machine_is_set_up(typed, monkeypatch):
+    monkeypatch.delitem(sys.modules, "torchft._torchft", raising=False)
+    monkeypatch.setitem(sys.modules, "torchft", None)
+    monkeypatch.setattr("hf_decentral.launch.job.launcher.MachineGroup", None)  # any login would fail
+    code, output = typed("launch --setup --ssh 127.0.0.1 --elastic train.py")
+    assert code == 2 and "torchft" in output
+
+
 @pytest.mark.parametrize(
     ("named", "in_script", "expected"),
     [
