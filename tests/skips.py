@@ -15,12 +15,17 @@ MISSING = "this machine lacks "
 ALWAYS_ALLOWED = ("needs a GPU", "needs the Hugging Face Hub")
 
 
+def needs_older_python(item: pytest.Item) -> bool:
+    """Return whether a test needs a library that has no build for this Python."""
+    return item.get_closest_marker("python313") is not None and sys.version_info >= (3, 14)
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Skip a test before its fixtures run, if one of its ``needs`` is missing."""
     if missing := needs.list_missing(need for mark in item.iter_markers("needs") for need in mark.args):
         pytest.skip(MISSING + ", ".join(missing))
-    if item.get_closest_marker("python313") and sys.version_info >= (3, 14):
+    if needs_older_python(item):
         pytest.skip("needs Python 3.13, so `make python313` runs it")
 
 

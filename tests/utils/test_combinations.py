@@ -2,7 +2,6 @@
 
 import gc
 import os
-import sys
 from contextlib import ExitStack
 from functools import cache
 
@@ -47,6 +46,7 @@ from tests.matrix import CELLS, DDP, LOOP, PAGE, TRAINER, UNMODIFIED, find_confl
 from tests.plugin.backends.behaviours import EXCEPTIONS
 from tests.processes import run_cases
 from tests.sharding import take_processors_for_accelerators
+from tests.skips import needs_older_python
 from tests.trainer.runs import settings
 from tests.versions import needs_fsdp_on_cpus
 
@@ -250,16 +250,17 @@ def visit(rank, name, folder):
     }
 
 
-NEED_TORCHFT = [name for name, (cell, *_) in CASES.items() if ELASTIC in cell]
+def mark_if_elastic(name):
+    cell = CASES[name][0]
+    return pytest.param(name, marks=pytest.mark.python313) if ELASTIC in cell else name
 
 
 @pytest.fixture(scope="module")
 def outcomes(request, tmp_path_factory):
     """Return what each rank saw in each case. FSDP2 needs four processes, and all else two."""
     tests = [test for test in request.session.items if test.path == request.path]
-    selected = [test.callspec.params["name"] for test in tests if "outcomes" in test.fixturenames]
-    if sys.version_info >= (3, 14):
-        selected = [name for name in selected if name not in NEED_TORCHFT]
+    readers = [test for test in tests if "outcomes" in test.fixturenames and not needs_older_python(test)]
+    selected = [test.callspec.params["name"] for test in readers]
     found = {}
     for processes in (2, 4):
         names = [name for name in selected if (FSDP2 in CASES[name][0]) == (processes == 4)]
@@ -270,9 +271,7 @@ def outcomes(request, tmp_path_factory):
 
 @pytest.mark.processes
 @needs_fsdp_on_cpus
-@pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=[pytest.mark.python313] * (name in NEED_TORCHFT)) for name in CASES]
-)
+@pytest.mark.parametrize("name", [mark_if_elastic(name) for name in CASES])
 def test_a_run_does_what_the_table_says(outcomes, name):
     cell, _, row = CASES[name]
     if row and row[0] in REFUSED:

@@ -142,7 +142,6 @@ def _patch_bindings(torch: Any, native: Any) -> None:
 def _patch_nccl(torch: Any, native: Any) -> None:
     dist, c10d = torch.distributed, torch.distributed.distributed_c10d
     c10d.default_pg_nccl_timeout = timedelta(minutes=10)
-    dist.Logger.set_runtime_stats_and_log = lambda self: None  # it needs CUDA's timer
     c10d.ProcessGroupNCCL = c10d.ProcessGroupNCCL2 = dist.ProcessGroupNCCL = native.Nccl
 
     # New groups split the default one, and every rank takes part.

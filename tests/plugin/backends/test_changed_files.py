@@ -108,9 +108,8 @@ def resume_files_without_archives(folder, library):
     """Return the results of resumes from a stock checkpoint, before and after a change of its format."""
 
     def convert(saved):
-        for path in saved.glob(
-            "global_step*/*.pt"
-        ):  # torch 2.16 lets the stock Trainer read no other such file
+        # torch 2.16 lets the stock Trainer read no other file in that format.
+        for path in saved.glob("global_step*/*.pt"):
             torch.save(torch.load(path, weights_only=False), path, _use_new_zipfile_serialization=False)
 
     jobs.train(folder, library, max_steps=2, **SAVES, **jobs.STOCK)

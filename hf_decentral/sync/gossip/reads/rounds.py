@@ -16,7 +16,6 @@ from contextlib import suppress
 from datetime import timedelta
 from functools import cache, wraps
 from itertools import count
-from multiprocessing.util import Finalize
 from typing import Any, NamedTuple, Protocol
 from weakref import WeakValueDictionary
 
@@ -104,7 +103,6 @@ class ReadRounds:
         self._thread = threading.Thread(target=self._listen, name="hf_decentral reads", daemon=True)
         self._thread.start()
         atexit.register(self.end)
-        Finalize(None, self.end, exitpriority=0)  # a child of multiprocessing runs no atexit handlers
 
     def register(self, models: Models) -> int:
         """Answer the reads of a new training, and return its number. All processes must call it."""
