@@ -130,7 +130,7 @@ def test_elastic_without_torchft_is_refused_before_a_machine_is_set_up(typed, mo
     monkeypatch.delitem(sys.modules, "torchft._torchft", raising=False)
     monkeypatch.setitem(sys.modules, "torchft", None)
     monkeypatch.setattr("hf_decentral.launch.job.launcher.MachineGroup", None)  # any login would fail
-    code, output = typed("launch --setup --ssh 127.0.0.1 --elastic train.py")
+    code, output = typed("launch --setup --ssh 127.0.0.1 --ssh-command false --elastic train.py")
     assert code == 2 and "torchft" in output
 
 
