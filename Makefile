@@ -2,6 +2,7 @@
 # make test   lint, types and the quick tests; those that need a missing program are skipped, and listed
 # make test-all   everything that is checked before a change lands
 # make python313   the tests of torchft and Decent-DP, which need python3.13; part of test-all
+# make python315   the quick tests and those of the startup hook on python3.15; part of test-all
 # make exhaustive   the further cells of the tests' tables, which test-all leaves out; run it before a release
 # make docs   the manual as a searchable site, in build/site; fails on a broken link
 # make soak   5 hosts train for 20 minutes through 50 random faults; then 300 runs are interrupted and resumed
@@ -22,8 +23,8 @@ BASIC  := $(VENV)/basic
 READY  := $(VENV)/ready
 COMPILED := $(VENV)/compiled
 # torchft and Decent-DP have no build for a later Python, so their tests get an environment of their own.
-PYTHON313 ?= PYENV_VERSION=3.13 python3.13
-VENV313   := build/python3.13
+VENV313 := build/python3.13
+VENV315 := build/python3.15
 # Python compiles the few modules that it imports much sooner than pip compiles all of them.
 INSTALL := -m pip install --quiet --no-compile --constraint constraints.txt --editable
 # Slow tests side by side, more than there are cores: many of them wait for workers.
@@ -33,6 +34,7 @@ LANES  ?= 4
 TIMEOUT := -o faulthandler_timeout=1000 -o faulthandler_exit_on_timeout=true
 PYTEST := $(BIN)/python -m pytest $(TIMEOUT)
 PYTEST313 := $(VENV313)/bin/python -m pytest $(TIMEOUT)
+PYTEST315 := $(VENV315)/bin/python -m pytest $(TIMEOUT)
 # A lane takes whole files, in the order of tests/conftest.py, since the tests of a file share launches.
 BY_FILE := --dist loadfile --no-loadscope-reorder
 IN_LANES = -n $(LANES) $(BY_FILE) --durations 30
@@ -43,7 +45,7 @@ export TOKENIZERS_PARALLELISM ?= false
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: demo docs test test-all exhaustive lint types quick-tests virtual-gpu versions oldest newest clients soak slurm install clean
-.PHONY: oldest-deepspeed transformers4 libraries frameworks python313
+.PHONY: oldest-deepspeed transformers4 libraries frameworks python313 python315
 
 demo: $(BASIC)
 	$(BIN)/hf-decentral demo --output_dir runs/demo --json runs/demo/demo.json $(ARGS)
@@ -61,12 +63,18 @@ test: lint
 # CI sets BARE to a command that hides the optional programs. The tests that need them run afterwards.
 test-all:
 	$(BARE) $(MAKE) --no-print-directory test
-	$(MAKE) --no-print-directory --jobs 2 $(VENV313)/ready virtual-gpu docs
+	$(MAKE) --no-print-directory --jobs 2 $(VENV313)/ready $(VENV315)/ready virtual-gpu docs
 	$(PYTEST) $(IN_LANES) -m "(slow or needs) and not (exhaustive or python313)" $(ARGS)
-	$(MAKE) --no-print-directory python313
+	$(MAKE) --no-print-directory python313 python315
 
 python313: $(VENV313)/ready
 	$(PYTEST313) $(IN_LANES) -m "python313 and not exhaustive" $(ARGS)
+
+# The newest Python has a startup hook of its own.
+python315: $(VENV315)/ready
+	$(MAKE) --no-print-directory quick-tests PYTEST="$(PYTEST315)"
+	$(PYTEST315) -n 2 $(BY_FILE) -m "slow and not (exhaustive or python313)" \
+		tests/script_patches/test_startup.py tests/script_patches/test_installs.py $(ARGS)
 
 exhaustive: virtual-gpu $(COMPILED) $(VENV313)/ready
 	$(PYTEST) $(IN_LANES) -m "exhaustive and not (alone or python313)" $(ARGS)
@@ -164,10 +172,10 @@ $(READY): pyproject.toml constraints.txt
 	$(BIN)/python $(INSTALL) '.[test]'
 	touch $(BASIC) $(READY)
 
-$(VENV313)/ready: pyproject.toml constraints.txt
-	$(PYTHON313) -m venv $(VENV313)
-	$(VENV313)/bin/python $(INSTALL) '.[test]'
-	$(PYTEST313) --collect-only -qq > $@.log 2>&1 || { cat $@.log; false; }
+build/python%/ready: pyproject.toml constraints.txt
+	PYENV_VERSION=$* python$* -m venv $(@D)
+	$(@D)/bin/python $(INSTALL) '.[test]'
+	$(@D)/bin/python -m pytest --collect-only -qq > $@.log 2>&1 || { cat $@.log; false; }
 	touch $@
 
 clean:

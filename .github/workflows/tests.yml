@@ -43,7 +43,9 @@ jobs:
 
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.13"  # for the tests of torchft
+          python-version: |
+            3.13
+            3.15
 
       - uses: actions/setup-python@v5
         with:

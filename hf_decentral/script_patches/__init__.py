@@ -211,8 +211,7 @@ def _execute_as_main(path: Path, script_args: Sequence[str]) -> None:
     absolute = str(path.absolute())
     loader = SourceFileLoader("__main__", absolute)
     script = ModuleType("__main__")
-    script.__file__ = absolute
-    script.__loader__ = loader  # type: ignore[assignment]
+    vars(script).update(__file__=absolute, __loader__=loader)
     sys.modules["__main__"] = script
     exec(loader.source_to_code(loader.get_data(absolute), absolute), vars(script))
 
