@@ -31,6 +31,7 @@ from hf_decentral.plugin.dealing import SeededBatchSampler
 from hf_decentral.plugin.differences import Effect, Topics, list_allowed_differences
 from hf_decentral.plugin.lifecycle import RunLifecycle
 from hf_decentral.plugin.report import RunReport
+from hf_decentral.plugin.report.run_record import RunRecord
 from hf_decentral.plugin.report.start_line import describe_strategy, format_start_line
 from hf_decentral.plugin.report.summary import RunSummary
 from hf_decentral.sync.handlers.config import SyncConfig
@@ -183,12 +184,55 @@ def _is_dealt_to_all_hosts(loader: Any) -> bool:
     return isinstance(getattr(shard, "batch_sampler", None), SeededBatchSampler)
 
 
+class ElasticRunRecord(RunRecord):
+    """The measurements of one host in a fault-tolerant (lighthouse) run."""
+
+    def start_traffic_accounting(self, *_: Any, **__: Any) -> None:
+        """Count this host as the only unit."""
+        self.unit_of_rank = [0]
+        self._tally.remote_workers = frozenset()
+
+    def _get_machine_speed_and_world_size(self, handler: Any) -> tuple[float, int]:
+        return handler.config.workers, handler.config.workers * max(1, len(handler.slots))
+
+    def end_step(self) -> None:
+        """End a step. The early comparison waits while this machine trains alone."""
+        handler = self._handler()
+        clock = self._tally.clock
+        if clock and isinstance(handler, ElasticHandler) and len(handler.slots) == 1:
+            clock.recent.clear()
+        super().end_step()
+
+    def _write_totals_to_store(self, stage: str) -> None:
+        """Do nothing, since the hosts' statuses carry their times."""
+
+    def _summarize_totals_of_all_ranks(self, stage: str) -> RunSummary:
+        tally = self._tally
+        slot = self.settings.slot or 0
+        local_totals = tally.get_totals()
+        seconds = tally.other_hosts_seconds | {slot: local_totals.compute_seconds}
+        names = {k: describe_host(k) for k in range(self.settings.slots or 1)}
+        note = f", on {names[slot]}" + ("" if read_launch_info().names else f" ({socket.gethostname()})")
+        return RunSummary(
+            "machine",
+            [[local_totals]],
+            seconds,
+            names,
+            self._state.link,
+            tally.faults,
+            note,
+            reporting_unit=slot,
+        )
+
+
 class ElasticRunReport(RunReport):
     """The start message and final report of one host in a fault-tolerant (lighthouse) run."""
 
+    record_class = ElasticRunRecord
+
     def _describe_run(self, workers: int, processes: int, hosts: int, sharding: str) -> str:
-        run = self._settings
-        slots = self._settings.slots or 1
+        run = self.record.settings
+        slots = self.record.settings.slots or 1
         how = describe_strategy(run.strategy, several_hosts=slots > 1)
         who = describe_workers(workers, processes)
         noun = "machine" if slots == 1 else "machines"
@@ -202,44 +246,8 @@ class ElasticRunReport(RunReport):
     def _describe_bits_per_parameter(
         self, model: nn.Module, workers: int, hosts: int, device: torch.device
     ) -> str:
-        slots = self._settings.slots or 1
+        slots = self.record.settings.slots or 1
         return super()._describe_bits_per_parameter(model, slots, slots, device)
-
-    def _start_traffic_accounting(self, *_: Any, **__: Any) -> None:
-        self._unit_of_rank = [0]
-        self._tally.remote_workers = frozenset()
-
-    def _get_machine_speed_and_world_size(self, handler: Any) -> tuple[float, int]:
-        return handler.config.workers, handler.config.workers * max(1, len(handler.slots))
-
-    def _record_step_and_print_estimate(self) -> None:
-        """End a step. The early comparison waits while this machine trains alone."""
-        handler = self._handler()
-        clock = self._tally.clock
-        if clock and isinstance(handler, ElasticHandler) and len(handler.slots) == 1:
-            clock.recent.clear()
-        super()._record_step_and_print_estimate()
-
-    def _write_totals_to_store(self, stage: str) -> None:
-        """Do nothing, since the hosts' statuses carry their times."""
-
-    def _summarize_totals_of_all_ranks(self, stage: str) -> RunSummary:
-        tally = self._tally
-        slot = self._settings.slot or 0
-        local_totals = tally.get_totals()
-        seconds = tally.other_hosts_seconds | {slot: local_totals.compute_seconds}
-        names = {k: describe_host(k) for k in range(self._settings.slots or 1)}
-        note = f", on {names[slot]}" + ("" if read_launch_info().names else f" ({socket.gethostname()})")
-        return RunSummary(
-            "machine",
-            [[local_totals]],
-            seconds,
-            names,
-            self._state.link,
-            tally.faults,
-            note,
-            reporting_unit=slot,
-        )
 
 
 class ElasticRunLifecycle(RunLifecycle):

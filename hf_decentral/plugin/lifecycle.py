@@ -55,11 +55,11 @@ class RunLifecycle:
         handler.state.began_under_auto = settings.method == AUTO
         self.report = self.report_class(handler, settings, accelerator.trackers if accelerator else ())
         # A script without an Accelerator builds its DDP wrapper itself, so it cannot gossip.
-        self.report.can_gossip = accelerator is not None
+        self.report.record.can_gossip = accelerator is not None
         project_dir = accelerator.project_dir if accelerator else None
         self.report.output_dir = str(project_dir or find_output_dir(sys.argv[1:]))
         self.comparison = MachineComparison(handler.state)
-        self.report.on_end = self.comparison.compare_code
+        self.report.record.on_end = self.comparison.compare_code
         self.handler = handler
         self._state = handler.state
         self._settings = settings

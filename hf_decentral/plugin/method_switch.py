@@ -206,5 +206,5 @@ def stay_stock(lifecycle: RunLifecycle, settings: Settings, obstacle: str) -> Se
     handler.stop_compressing()
     handler.state.record_stock_job(obstacle)
     settings = make_stock_settings(settings)
-    lifecycle.report.follow_method(settings)
+    lifecycle.report.record.follow_method(settings)
     return settings

@@ -278,7 +278,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         self._synchronizers.follow_gossip()
         self.backend.follow_gossip(self.settings)
         self._patches.follow_gossip(chooser, models)
-        self.report.follow_method(self.settings)
+        self.report.record.follow_method(self.settings)
 
     def follow_checkpoint(self, folder: Path, model: nn.Module) -> None:
         """Take up the stream of a checkpoint of ``method="auto"``, before it is loaded. Collective."""

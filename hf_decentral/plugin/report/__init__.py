@@ -2,7 +2,8 @@
 
 The main modules::
 
-    run_report.py    ``RunReport`` follows the steps, and decides when to print
+    run_report.py    ``RunReport`` decides when to print
+    run_record.py    ``RunRecord`` measures the steps, and builds the summary
     start_line.py    writes the startup message
     auto_lines.py    writes the few lines that replace it under ``method=auto``
     rank_totals.py   passes each process's totals to rank 0

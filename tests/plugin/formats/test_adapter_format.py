@@ -16,8 +16,8 @@ from torch.nn.parallel import DistributedDataParallel
 from benchmarks.simulated_all_reduce import SimulatedAllReduce
 from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments, QuantizedAllReduce
 from hf_decentral.plugin import lifecycle
-from hf_decentral.plugin.report import RunReport
 from hf_decentral.plugin.report.format_bits import FormatBits
+from hf_decentral.plugin.report.run_record import RunRecord
 from hf_decentral.sync.allreduce.buckets import get_trainable_shapes
 from hf_decentral.sync.allreduce.choice import RunConditions, are_known_optimizers
 from hf_decentral.sync.allreduce.look_ahead import PENDING
@@ -199,7 +199,7 @@ def train(folder, rate, resume=None, variant="lora", is_one_computer=lambda _: F
     trainer = DecentralizedTrainer(make_model(variant), args, train_dataset=runs.Rows())
     with (
         patch.object(RunState, "get_link_bandwidth", lambda _: rate),
-        patch.object(RunReport, "_are_machines_on_one_computer", is_one_computer),
+        patch.object(RunRecord, "_are_machines_on_one_computer", is_one_computer),
         redirect_stderr(io.StringIO()) as output,
     ):
         trainer.train(resume_from_checkpoint=resume)
@@ -265,7 +265,7 @@ def test_auto_uses_an_idle_link_from_a_steps_first_pass_on_and_resumes_exactly(t
 
 def report_with_each_optimizer(rank, folder):
     how = {"hosts": "1,1", "averaging": "subbit", "max_steps": 3}
-    how["is_one_computer"] = RunReport._are_machines_on_one_computer  # decided by the host names
+    how["is_one_computer"] = RunRecord._are_machines_on_one_computer  # decided by the host names
     lifecycle.measure_link_bandwidth = lambda *_: LinkBandwidth(1e9, True)  # as on idle cores
     on_one_computer = train(folder, SLOW, **how)[1]
     socket.gethostname = lambda: f"host{rank}"

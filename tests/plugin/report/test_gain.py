@@ -110,7 +110,7 @@ def _train_with_a_lighthouse(rank, store):
         take_step(plugin, model, optimizer, batches)
     plugin.report.finish()
     said = [record.getMessage() for record in log.buffer]
-    assert plugin.report._offer is None  # a fault-tolerant run cannot change its method
+    assert plugin.report.record.offer is None  # a fault-tolerant run cannot change its method
     return said
 
 
