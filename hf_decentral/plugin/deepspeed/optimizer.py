@@ -76,6 +76,8 @@ class ZeroOptimizer(Optimizer):
             if self.average_gradients:
                 self.average_gradients()
             self.step()
+        if find_gossip_handle(self) is not None:
+            self._slices.record_masters()
 
     def step(self, closure: Any = None) -> Any:
         """Take ZeRO's step. A gossiping node whose gradients overflow still averages, and stays in step."""

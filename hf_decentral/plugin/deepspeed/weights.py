@@ -15,6 +15,7 @@ from hf_decentral.job.checkpoint.flat_shards import State
 from hf_decentral.job.checkpoint.snapshot import ModelWeights, gather_tensors
 from hf_decentral.plugin.deepspeed.config import make_zero_refusal
 from hf_decentral.plugin.deepspeed.partition import Partition, Shard, find_stored_shard
+from hf_decentral.sync.gossip.consensus import view_as_integers
 from hf_decentral.sync.gossip.registry import list_gossip_handles
 from hf_decentral.sync.gossip.slices import WeightSlices
 from hf_decentral.sync.replicas.checks import Describe
@@ -40,6 +41,7 @@ class MasterSlices(WeightSlices):
         self._addresses = self._list_addresses()
         self._is_in_step = False
         self._model_checksums: list[int] | None = None  # None once the model has got the masters
+        self._sums_after_step: list[Tensor] = []
         if not all(messages.gather(any(self._rows.values()), node)):
             count = sum(get_full_shape(p).numel() for p in self._rows)
             raise make_zero_refusal(
@@ -71,12 +73,25 @@ class MasterSlices(WeightSlices):
         """Return the context of ZeRO's step, which overwrites whatever the script has put in the model."""
         self._is_in_step = True
         self._model_checksums = None
+        self._sums_after_step = []
         try:
             self.refresh_from_model()
             with self._partition.gather_after_step():
                 yield
         finally:
             self._is_in_step = False
+
+    def record_masters(self) -> None:
+        """Let gossip notice an edit of the master weights from now until the next step."""
+        self._sums_after_step = self._sum_masters()
+
+    def _sum_masters(self) -> list[Tensor]:
+        """Return a checksum of each buffer, without copying it or making the host wait."""
+        sums = []
+        for buffer in self._partition.buffers:
+            bits = view_as_integers(buffer.weights.data)
+            sums.append(bits.sum(dtype=bits.dtype))
+        return sums
 
     def refresh_from_model(self) -> None:
         """Point the slices at ZeRO's buffers again, if those have moved.
@@ -99,10 +114,16 @@ class MasterSlices(WeightSlices):
         """Copy the script's edits of the model to the master weights, so :meth:`copy_to_model` keeps them."""
         before = self._model_checksums
         self._model_checksums = self._compute_model_checksums()
+        if before is None and self._has_script_edited_masters():
+            return  # they decide the next step, as in the stock job
         for k, (shard, master) in enumerate(self._partition.list_masters()):
             if before is None or before[k] != self._model_checksums[k]:
                 in_model = shard.view_in_model().to(master.device)
                 master.copy_(torch.where(in_model == master.to(in_model.dtype), master, in_model))
+
+    def _has_script_edited_masters(self) -> bool:
+        recorded = list(map(int, self._sums_after_step))
+        return bool(recorded) and recorded != list(map(int, self._sum_masters()))
 
     @contextmanager
     def edit_between_steps(self) -> Iterator[None]:
@@ -138,8 +159,7 @@ class MasterSlices(WeightSlices):
         finally:
             with torch.inference_mode(False), torch.no_grad():
                 restore_model()
-                self._model_checksums = None
-                self.refresh_from_model()
+            self._model_checksums = self._compute_model_checksums()
 
     def copy_changed_slices_to_model(self, has_averaged: bool, unchanged: Container[Tensor] = ()) -> None:
         """Copy those master weights to the model again that gossip has changed since ZeRO's step."""

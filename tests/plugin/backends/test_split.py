@@ -112,16 +112,8 @@ def evaluate_and_save(folder, library, **options):
 
 
 def edit_master_weights(folder, library):
-    """Return a weight that the script has set to 0.5 after step 2, by DeepSpeed's function for that."""
-    from deepspeed.utils import safe_set_full_fp32_param
-
-    class Edit(TrainerCallback):
-        def on_step_end(self, args, state, control, model, **kwargs):
-            if state.global_step == 2:
-                weight = model.model.norm.weight
-                safe_set_full_fp32_param(weight, torch.full(getattr(weight, "ds_shape", weight.shape), 0.5))
-
-    return jobs.train(folder, library, callbacks=[Edit], bf16=True, **WIDE)["model.norm.weight"]
+    callbacks = [scenarios.EditMasterWeights]
+    return jobs.train(folder, library, callbacks=callbacks, bf16=True, **WIDE)["model.norm.weight"]
 
 
 def fail_inside_step_and_resume(folder):

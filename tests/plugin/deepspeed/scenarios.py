@@ -185,6 +185,26 @@ def edit_after_training(folder, stage):
     return load_file(folder / "model.safetensors")["model.norm.weight"]
 
 
+class EditMasterWeights(TrainerCallback):
+    """Sets the last norm's weight to 0.5 after step 2, by DeepSpeed's function for that."""
+
+    def on_step_end(self, args, state, control, model, **kwargs):
+        from deepspeed.utils import safe_set_full_fp32_param
+
+        if state.global_step == 2:
+            weight = model.model.norm.weight
+            safe_set_full_fp32_param(weight, torch.full(getattr(weight, "ds_shape", weight.shape), 0.5))
+
+
+def edit_master_weights_and_save(folder, **options):
+    """Return the edited weight at the end of the run, and at the end of one that resumed from the edit."""
+    options |= {"bf16": True, "learning_rate": 1e-3}
+    whole = train(folder, callbacks=[EditMasterWeights], **runs.SAVES, **options)
+    trainer = make_trainer(folder, **options)
+    trainer.train(str(folder / "checkpoint-2"))
+    return whole["model.norm.weight"], runs.read_weights(trainer.model)["model.norm.weight"]
+
+
 def train_with_foreign_config(folder):
     """Return the weights and warnings of a run whose config would replace the optimizer and the groups."""
     config = {"optimizer": {"type": "AdamW", "params": {"lr": "auto"}}}

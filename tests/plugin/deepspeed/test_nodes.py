@@ -38,6 +38,8 @@ def pairs(request, root):
         "overflow": (scenarios.overflow_on_one_node, {"stage": 2}),
         "by hand": (scenarios.save_by_hand, {"stage": 3}),
         "edit": (scenarios.edit_after_training, {"stage": 3}),
+        "masters 2": (scenarios.edit_master_weights_and_save, {"stage": 2, **STREAM}),
+        "masters 3": (scenarios.edit_master_weights_and_save, {"stage": 3}),
         "teacher": (scenarios.average_partitioned_teacher, {}),
         "error 2": (scenarios.raise_inside_the_mean, {"stage": 2, **STREAM}),
         "error 3": (scenarios.raise_inside_the_mean, {"stage": 3}),
@@ -152,6 +154,13 @@ def test_an_error_inside_the_mean_leaves_the_training_unchanged(pairs, stage):
 
 def test_an_edit_on_the_first_rank_reaches_all_nodes(pairs):
     assert pairs["edit"][0].eq(3).all()
+
+
+@pytest.mark.parametrize("stage", [2, 3])
+def test_a_save_keeps_an_edit_of_the_master_weights(pairs, stage):
+    for whole, resumed in pairs[f"masters {stage}"]:
+        assert (whole - 0.5).abs().max() < 0.02
+        assert (resumed - 0.5).abs().max() < 0.02
 
 
 def test_the_config_replaces_neither_the_optimizer_nor_the_groups(pairs, unsharded):
