@@ -49,7 +49,10 @@ def write_index(folder):
             code.mkdir(parents=True)
             for top in tops:
                 (code / top).symlink_to(found.locate_file(top))
-            names = {f"{re.sub('[-.]', '_', name)}-{version}.dist-info/top_level.txt": "\n".join(tops)}
+            info = f"{re.sub('[-.]', '_', name)}-{version}.dist-info"
+            names = {f"{info}/top_level.txt": "\n".join(tops)}
+            if name == "torch":  # which finds gloo through them
+                names[f"{info}/entry_points.txt"] = found.read_text("entry_points.txt")
             write_wheel(folder, name, version, {f"{name}.pth": f"{code}\n", **names}, found.requires or ())
     return folder
 

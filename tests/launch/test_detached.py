@@ -152,6 +152,8 @@ from accelerate import Accelerator
 accelerator = Accelerator()
 model = torch.nn.Linear(2, 2)
 model, optimizer = accelerator.prepare(model, torch.optim.SGD(model.parameters(), 0.1))
+if "HF_DECENTRAL_RESUME" in os.environ:
+    accelerator.load_state(os.environ["HF_DECENTRAL_RESUME"])
 for step in range(2):
     accelerator.save_state(f"{sys.argv[2]}/state")
     while os.path.exists(f".hold{step}"):

@@ -48,7 +48,7 @@ def test_a_stock_trainer_script_trains_stops_and_resumes_on_two_disks(two):
     first.expect("'loss'")
     other.process.send_signal(signal.SIGINT)
     assert (first.end(), other.end()) == (130, 130), first.output
-    assert "2 workers on 2 machines" in first.output and "int4" in first.output
+    assert "2 workers on 2 machines use gradient compression" in first.output
     assert "no new checkpoint" not in first.output + other.output
     assert first.output.count("Ctrl-C") == 1
     assert "balance=speed" in first.output and "equal shares" not in first.output

@@ -1,4 +1,4 @@
-"""The step that kernels.py counts, on meta tensors, which take no time."""
+"""The step that step_kernels.py counts, on meta tensors, which take no time."""
 
 import pytest
 import torch
@@ -6,7 +6,7 @@ import torch
 from hf_decentral.sync.codecs.gradients.formats import build_format
 from hf_decentral.sync.codecs.gradients.tiles import choose_chunk_size
 from tests.virtual_gpu.kernel_counter import Kernels
-from tests.virtual_gpu.kernels import prepare_step
+from tests.virtual_gpu.step_kernels import prepare_step
 
 
 @pytest.mark.slow

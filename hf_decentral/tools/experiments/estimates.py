@@ -151,7 +151,7 @@ def _describe_gpu_memory(experiment: Experiment, runs: Sequence[RunFolderState])
 
 def _describe_time(seconds: float) -> str:
     if not seconds:
-        return "unknown hours"
+        return "no estimate of the time"
     return f"about {seconds / 3600:.1f} hours" if seconds >= 360 else f"about {format_seconds(seconds)}"
 
 

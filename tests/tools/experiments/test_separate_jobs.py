@@ -171,7 +171,7 @@ def test_a_dry_run_gives_the_papers_hours_and_the_measured_size_of_a_checkpoint(
     (_, disk), _ = read_estimates("gpt2 --size paper --variants aer --workers 2 --hosts 2").values()
     assert disk == pytest.approx(3 * 4.454 + 0.5, rel=0.01)
     assert read_estimates("translation --size paper")["allreduce"][0] == "7.4"
-    assert "aer: unknown hours" in reproduce("gpt2 --dry-run")
+    assert "aer: no estimate of the time" in reproduce("gpt2 --dry-run")
 
 
 @pytest.mark.parametrize(

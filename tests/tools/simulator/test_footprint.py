@@ -20,7 +20,7 @@ from pathlib import Path
 from hf_decentral.tools.simulator import problems, footprint
 from hf_decentral.tools.simulator.lockstep import LockstepSimulation, make_decentralize_arguments
 from hf_decentral.tools.simulator.lockstep import build_gossip_plan
-from hf_decentral.tools.simulator.results import Setup, make_optimizer_factory
+from hf_decentral.tools.simulator.results import SimulationSettings, make_optimizer_factory
 from hf_decentral import algorithms
 
 def peak():
@@ -28,7 +28,7 @@ def peak():
     return 1024 * int(re.search(r"VmHWM:\\s+(\\d+)", Path("/proc/self/status").read_text())[1])
 
 problem = problems.build("quadratic", int(sys.argv[2]))
-setup = Setup(problem, algorithms.build(sys.argv[1]), "ring", 64, 1)
+setup = SimulationSettings(problem, algorithms.build(sys.argv[1]), "ring", 64, 1)
 plan = build_gossip_plan(make_decentralize_arguments(setup))
 told = footprint.estimate_and_check_memory(problem.model, make_optimizer_factory(setup.algorithm), plan)
 before = peak()

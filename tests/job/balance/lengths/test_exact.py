@@ -97,7 +97,7 @@ class Scripted(torch.nn.Module):
 
 
 def add_scripted_layer(trainer):
-    trainer.model.model.norm = torch.jit.script(Scripted())
+    trainer.model.model.norm = torch.jit._script.script(Scripted())  # torch 2.16 has no public name for it
     trainer.optimizer = torch.optim.SGD(trainer.model.parameters(), lr=0.2)
 
 

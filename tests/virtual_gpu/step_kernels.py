@@ -1,6 +1,6 @@
 """Count the kernels and temporary memory that a format and its look-ahead add to a step of GPT-2 124M.
 
-    python -m tests.virtual_gpu python -m tests.virtual_gpu.kernels [HOSTS [FORMAT ...]]
+    python -m tests.virtual_gpu python -m tests.virtual_gpu.step_kernels [HOSTS [FORMAT ...]]
 
 One worker runs alone. Each collective returns that worker's own message, and counts as one kernel.
 """
