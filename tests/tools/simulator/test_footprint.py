@@ -21,7 +21,7 @@ from hf_decentral.tools.simulator import problems, footprint
 from hf_decentral.tools.simulator.lockstep import LockstepSimulation, make_decentralize_arguments
 from hf_decentral.tools.simulator.lockstep import build_gossip_plan
 from hf_decentral.tools.simulator.results import SimulationSettings, make_optimizer_factory
-from hf_decentral import algorithms
+from hf_decentral.optimizers import algorithms
 
 def peak():
     # Not getrusage, which also counts what the process took that started this one.

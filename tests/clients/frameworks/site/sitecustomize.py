@@ -16,6 +16,11 @@ from pathlib import Path
 ROOT = Path(__file__).parents[4]
 
 
+def adapt_torch(module):
+    module.jit.script = module.jit._script.script  # ms-swift 4.6 uses this name, which torch 2.16 lacks
+    module.cuda.can_device_access_peer = lambda *_: True  # Axolotl asks even without a GPU
+
+
 def adapt_state(module):
     initialize, kinds = module.PartialState.__init__, module.DistributedType
     library = os.environ["JOB_LIBRARY"]
@@ -97,6 +102,7 @@ ADAPTERS = {
     "accelerate.state": adapt_state,
     "accelerate.parallelism_config": adapt_mesh,
     "deepspeed": adapt_deepspeed,
+    "torch": adapt_torch,
     "torch.distributed.fsdp._flat_param": adapt_fsdp1,
     "transformers.modeling_utils": adapt_loading,
     "transformers.training_args": adapt_arguments,
