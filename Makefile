@@ -107,9 +107,9 @@ TESTS ?= tests/trainer tests/plugin tests/sync/handlers tests/sync/transport tes
 	tests/compat/test_old_states.py tests/optimizers/test_accum_kernel.py tests/optimizers/check_triton_kernel.py
 SITE  := -c 'import sysconfig; print(sysconfig.get_path("purelib"))'
 BASE = $(BIN)
-# The oldest torch has no build for Python 3.15.
-oldest: $(VENV313)/ready
-oldest: BASE = $(VENV313)/bin
+# The oldest libraries get the oldest Python. DeepSpeed 0.18 cannot be imported on 3.14.
+oldest oldest-deepspeed: $(VENV313)/ready
+oldest oldest-deepspeed: BASE = $(VENV313)/bin
 oldest: WANTED = $(subst >=,==,$(RANGES))
 # A new TRL fails tests/trainer/trl/test_trainers.py until trainer/trl/table.py has been checked against it.
 newest: WANTED = $(RANGES) trl
