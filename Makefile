@@ -146,6 +146,10 @@ oldest newest oldest-deepspeed transformers4 libraries: install
 frameworks: build/llamafactory/ready build/axolotl/ready build/swift/ready
 	$(BIN)/python -m pytest -raP tests/clients/compare_frameworks.py $(ARGS)
 
+# The datasets and DeepSpeed that LLaMA-Factory asks for fail on Python 3.14.
+build/llamafactory/ready: $(VENV313)/ready
+build/llamafactory/ready: BASE = $(VENV313)/bin
+
 # Their dependencies would bring GPU libraries.
 build/%/ready: tests/clients/frameworks/%.txt $(READY)
 	$(call create_environment,$(@D))
