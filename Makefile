@@ -107,19 +107,21 @@ TESTS ?= tests/trainer tests/plugin tests/sync/handlers tests/sync/transport tes
 	tests/compat/test_old_states.py tests/optimizers/test_accum_kernel.py tests/optimizers/check_triton_kernel.py
 SITE  := -c 'import sysconfig; print(sysconfig.get_path("purelib"))'
 BASE = $(BIN)
-# The oldest libraries get the oldest Python. DeepSpeed 0.18 cannot be imported on 3.14.
-oldest oldest-deepspeed: $(VENV313)/ready
-oldest oldest-deepspeed: BASE = $(VENV313)/bin
+oldest: $(VENV313)/ready
+oldest: BASE = $(VENV313)/bin
 oldest: WANTED = $(subst >=,==,$(RANGES))
 # A new TRL fails tests/trainer/trl/test_trainers.py until trainer/trl/table.py has been checked against it.
 newest: WANTED = $(RANGES) trl
+# The oldest DeepSpeed cannot be imported with the newest torch or Python.
+oldest-deepspeed: oldest
+oldest-deepspeed: BASE = build/oldest/bin
 oldest-deepspeed: WANTED = $(subst >=,==,$(shell grep -oE '"deepspeed>=[^"]+"' pyproject.toml))
-oldest-deepspeed: TESTS = tests/plugin/deepspeed
+oldest-deepspeed: private TESTS = tests/plugin/deepspeed
 transformers4: WANTED = 'transformers==4.57.*' 'datasets<5'
 transformers4: TESTS = tests/script_patches/check_transformers_4.py
 libraries: WANTED = transformers accelerate peft trl sentence-transformers scipy deepspeed
 # Not side by side: the tests of a file share their launches.
-libraries oldest-deepspeed: LANES = 0
+libraries oldest-deepspeed: private LANES = 0
 libraries: TESTS = tests/clients/compare_trainers.py tests/clients/compare_tasks.py tests/clients/compare_habits.py \
 	tests/trainer/data/compare_sentence_transformers.py tests/plugin/deepspeed/compare_features.py tests/plugin/fsdp/compare_jobs.py \
 	tests/job/balance/compare_heads.py
@@ -146,7 +148,7 @@ oldest newest oldest-deepspeed transformers4 libraries: install
 frameworks: build/llamafactory/ready build/axolotl/ready build/swift/ready
 	$(BIN)/python -m pytest -raP tests/clients/compare_frameworks.py $(ARGS)
 
-# The datasets and DeepSpeed that LLaMA-Factory asks for fail on Python 3.14.
+# The version of datasets that LLaMA-Factory needs fails on Python 3.14.
 build/llamafactory/ready: $(VENV313)/ready
 build/llamafactory/ready: BASE = $(VENV313)/bin
 

@@ -2,7 +2,6 @@
 
 import os
 from functools import partial
-from itertools import product
 from unittest.mock import patch
 
 import pytest
@@ -29,8 +28,12 @@ pytestmark = [needs_namespaces, pytest.mark.processes]
 REFUSED = {"course_loop": "--same-batch", "book_distillation": "balance_loss"}
 TRAINERS = [name for name in SCRIPTS if name not in REFUSED]
 INEXACT = {"defaults": "", "gossip": "--same-batch --optim accumadam"}
+# These split or shuffle their data without a seed, which only --same-batch supplies.
+UNSEEDED = ["alpaca", "blog_dpo", "kaggle_choices", "pitfall_unseeded_split"]
+UNSEEDED += ["peft_images", "peft_new_tokens", "peft_prompt_tuning"]
 # Without --same-batch only the first worker gets the result of a search, as under DDP.
-DIRECTIONS = [case for case in product(INEXACT, TRAINERS) if case != ("defaults", "pitfall_search")]
+DIRECTIONS = [("defaults", name) for name in TRAINERS if name not in (*UNSEEDED, "pitfall_search")]
+DIRECTIONS += [("gossip", name) for name in TRAINERS]
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -90,6 +93,14 @@ def test_exact_once_the_loss_is_declared(run, tmp_path):
 @pytest.mark.parametrize(("mode", "name"), DIRECTIONS)
 def test_direction(run, mode, name, tmp_path):
     require_none(compare_roughly(*run(name, INEXACT[mode], folder=tmp_path)))
+
+
+@pytest.mark.parametrize("name", UNSEEDED)
+def test_the_defaults_refuse_data_that_differs_between_the_machines(run, name, tmp_path):
+    for machine in run(name, INEXACT["defaults"], folder=tmp_path)[1]:
+        assert machine.status != 0
+        assert "seed every shuffle and split" in machine.output
+        assert not any(compute_move(training).any() for training in machine.trainings)
 
 
 @pytest.mark.parametrize("name", REFUSED)
