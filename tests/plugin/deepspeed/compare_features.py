@@ -58,9 +58,9 @@ def test_a_loop_resumes_bitwise(launch, settings):
 @pytest.mark.parametrize("name", COMPARED)
 def test_nodes_train_as_unsharded_workers(launch, name):
     function, stage, options = COMPARED[name]
-    tolerance = 1e-2 if name == "evaluation" else 1e-5  # its loss is a mean over other batches
-    expected = launch(function, 1, stage=0, **options)[0]
-    assert_close(launch(function, stage=stage, **options), [expected] * 4, tolerance)
+    node_size = 2 if name == "evaluation" else 1  # its loss depends on how the batches are cut
+    expected = launch(function, node_size, stage=0, **options)[0]
+    assert_close(launch(function, stage=stage, **options), [expected] * 4, 1e-5)
 
 
 def test_a_node_may_have_one_process(launch):
@@ -127,10 +127,7 @@ def test_8_bit_moments_resume_on_the_same_nodes_and_are_never_called_a_mean(laun
     launch(scenarios.resume_stock_deepspeed, checkpoint=tmp_path / "exported", **options)
 
 
-def test_stage_2_saves_by_hand_and_keeps_an_edit(launch):
-    (first, saved, _), _, (second, _, _), _ = launch(scenarios.save_by_hand, stage=2)
-    for weights in saved:
-        assert_close({n: weights[n] for n in first}, {n: (first[n] + second[n]) / 2 for n in first}, 1e-7)
+def test_stage_2_keeps_an_edit(launch):
     assert launch(scenarios.edit_after_training, stage=2)[0].eq(3).all()
 
 

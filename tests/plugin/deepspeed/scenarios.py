@@ -11,7 +11,7 @@ from accelerate import Accelerator
 from safetensors.torch import load_file
 from transformers import TrainerCallback
 
-from hf_decentral import DecentralizedTrainer
+from hf_decentral import DecentralizedTrainer, use_local_weights
 from hf_decentral.errors import CheckpointError, LaunchError
 from hf_decentral.job.checkpoint.convert.export import export_checkpoint
 from hf_decentral.utils.method_wrappers import DECLARATIONS, TrainerLayer
@@ -118,7 +118,8 @@ def save_by_hand(folder, stage):
         engine.save_16bit_model(folder / "one node")
     gathered = accelerator.get_state_dict(engine)
     engine.save_checkpoint(folder, client_state={"epoch": 7})
-    assert_close(read_weights(engine.module), own)
+    with use_local_weights():  # a read leaves the mean in the model until the next step
+        assert_close(read_weights(engine.module), own)
     runs.take_step(accelerator, engine, optimizer, batch)
     assert engine.load_checkpoint(folder)[1]["epoch"] == 7
     saved = [read_weights(engine.module), gathered, get_fp32_state_dict_from_zero_checkpoint(folder)]

@@ -36,7 +36,8 @@ def pairs(request, root):
     cases = {
         "best": (scenarios.load_best_model, {"stage": 3, "has_lora": True}),
         "overflow": (scenarios.overflow_on_one_node, {"stage": 2}),
-        "by hand": (scenarios.save_by_hand, {"stage": 3}),
+        "by hand 2": (scenarios.save_by_hand, {"stage": 2}),
+        "by hand 3": (scenarios.save_by_hand, {"stage": 3}),
         "edit": (scenarios.edit_after_training, {"stage": 3}),
         "masters 2": (scenarios.edit_master_weights_and_save, {"stage": 2, **STREAM}),
         "masters 3": (scenarios.edit_master_weights_and_save, {"stage": 3}),
@@ -129,12 +130,13 @@ def test_an_overflow_on_one_node_delays_no_schedule(pairs):
     assert_close(weights, others)
 
 
-def test_saving_by_hand_gives_the_whole_mean(pairs):
-    (first, saved, warnings), _, (second, saved_by_second, _), _ = pairs["by hand"]
+@pytest.mark.parametrize("stage", [2, 3])
+def test_saving_by_hand_gives_the_whole_mean(pairs, stage):
+    (first, saved, warnings), _, (second, saved_by_second, _), _ = pairs[f"by hand {stage}"]
     mean = {name: (first[name] + second[name]) / 2 for name in first}
     for weights in saved + saved_by_second:
         assert_close({name: weights[name] for name in mean}, mean, 1e-7)
-    assert "one node's weights" in warnings
+    assert stage == 2 or "one node's weights" in warnings
 
 
 def test_a_partitioned_teacher_is_averaged(pairs):

@@ -285,7 +285,9 @@ class OneModel:
             return
         with self.use_local_weights(), ExitStack() as stack:
             stack.callback(setattr, self, "is_inside_averaged", False)
-            if self._rounds is not None and self._do_all_have_one_mean(is_whole):
+            # The kept mean is only the model's, and a checkpoint also needs that of ZeRO's master weights.
+            has_masters = not all(handle.slices.are_views for handle in self._handler.handles)
+            if self._rounds is not None and not has_masters and self._do_all_have_one_mean(is_whole):
                 weights.swap_in()
                 stack.callback(weights.swap_out)
                 for handle in self._handler.handles:
