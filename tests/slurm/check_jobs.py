@@ -32,7 +32,9 @@ def list_workers(cluster):
     workers = []
     for process in psutil.Process(cluster.first_pid).children(recursive=True):
         with suppress(psutil.Error):  # Slurm's daemons hide their variables
-            workers += [process] * ("LOCAL_RANK" in process.environ())
+            if "LOCAL_RANK" in process.environ():
+                workers.append(process)
+    workers = [process for process in workers if process.parent() not in workers]  # not a worker's helpers
     assert len(workers) == 2
     return workers
 
