@@ -138,12 +138,13 @@ define create_environment
 	echo "import site; site.addsitedir('$$($(BASE)/python $(SITE))')" > "$$($(1)/bin/python $(SITE))/base.pth"
 endef
 
-# For oldest and newest, torch differs too: several GB.
+# For oldest and newest, torch differs too: several GB. An older huggingface_hub lacks the pytest plugin that
+# the newest declares.
 oldest newest oldest-deepspeed transformers4 libraries: install
 	$(call create_environment,build/$@)
 	build/$@/bin/python -m pip install --quiet --no-compile --upgrade $(WANTED)
 	build/$@/bin/python -m pip list --local
-	build/$@/bin/python -m pytest -n $(LANES) $(BY_FILE) $(TESTS) $(ARGS)
+	build/$@/bin/python -m pytest -p no:huggingface_hub -n $(LANES) $(BY_FILE) $(TESTS) $(ARGS)
 
 frameworks: build/llamafactory/ready build/axolotl/ready build/swift/ready
 	$(BIN)/python -m pytest -raP tests/clients/compare_frameworks.py $(ARGS)
