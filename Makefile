@@ -107,9 +107,11 @@ TESTS ?= tests/trainer tests/plugin tests/sync/handlers tests/sync/transport tes
 	tests/compat/test_old_states.py tests/optimizers/test_accum_kernel.py tests/optimizers/check_triton_kernel.py
 SITE  := -c 'import sysconfig; print(sysconfig.get_path("purelib"))'
 BASE = $(BIN)
+# TRL installs the newest kernels, with which an old transformers cannot be imported.
+OLD_KERNELS := 'kernels<0.13'
 oldest: $(VENV313)/ready
 oldest: BASE = $(VENV313)/bin
-oldest: WANTED = $(subst >=,==,$(RANGES))
+oldest: WANTED = $(subst >=,==,$(RANGES)) $(OLD_KERNELS)
 # A new TRL fails tests/trainer/trl/test_trainers.py until trainer/trl/table.py has been checked against it.
 newest: WANTED = $(RANGES) trl
 # The oldest DeepSpeed cannot be imported with the newest torch or Python.
@@ -117,7 +119,7 @@ oldest-deepspeed: oldest
 oldest-deepspeed: BASE = build/oldest/bin
 oldest-deepspeed: WANTED = $(subst >=,==,$(shell grep -oE '"deepspeed>=[^"]+"' pyproject.toml))
 oldest-deepspeed: private TESTS = tests/plugin/deepspeed
-transformers4: WANTED = 'transformers==4.57.*' 'datasets<5'
+transformers4: WANTED = 'transformers==4.57.*' 'datasets<5' $(OLD_KERNELS)
 transformers4: TESTS = tests/script_patches/check_transformers_4.py
 libraries: WANTED = transformers accelerate peft trl sentence-transformers scipy deepspeed
 # Not side by side: the tests of a file share their launches.

@@ -57,7 +57,7 @@ def test_a_comparison_is_requeued_and_ends_as_an_unbroken_one(cluster, nodes):
         worker.resume()
     job.release_after_requeue()
     assert (job.end(), job.read("Restarts")) == ("COMPLETED", "1"), job.log
-    assert not job.has_traceback and "Resume from" in (run / "log.txt").read_text()
+    assert not job.has_traceback and "To resume, repeat" in (run / "log.txt").read_text()
     assert read_json(run.parent / "report.json")["runs"][0]["workers"] == 2
     unbroken = cluster.submit("reproduce.sbatch", *flags, options=options, OUTPUT_DIR="unbroken")
     assert unbroken.end() == "COMPLETED", unbroken.log
