@@ -97,10 +97,12 @@ def test_direction(run, mode, name, tmp_path):
 
 @pytest.mark.parametrize("name", UNSEEDED)
 def test_the_defaults_refuse_data_that_differs_between_the_machines(run, name, tmp_path):
-    for machine in run(name, INEXACT["defaults"], folder=tmp_path)[1]:
+    machines = run(name, INEXACT["defaults"], folder=tmp_path)[1]
+    for machine in machines:
         assert machine.status != 0
         assert "seed every shuffle and split" in machine.output
-        assert not any(compute_move(training).any() for training in machine.trainings)
+    # The second machine's weights do change, since it gets the first one's.
+    assert not any(compute_move(training).any() for training in machines[0].trainings)
 
 
 @pytest.mark.parametrize("name", REFUSED)

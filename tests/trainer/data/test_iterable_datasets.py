@@ -134,5 +134,5 @@ def _save_each_epoch(rank: int, folder: str) -> list[int]:
 
 def test_a_save_at_the_end_of_an_epoch_leaves_out_no_row(tmp_path: Path) -> None:
     """An epoch has five batches for each worker, and a step takes three."""
-    for rows in run(2, _save_each_epoch, str(tmp_path)):
-        assert len(set(rows[:ROWS])) == ROWS and set(rows[ROWS:]) <= set(rows[:ROWS])
+    first, second = run(2, _save_each_epoch, str(tmp_path))
+    assert sorted(first[:ROWS] + second[:ROWS]) == list(range(2 * ROWS))
