@@ -24,6 +24,7 @@ READY  := $(VENV)/ready
 COMPILED := $(VENV)/compiled
 # torchft and Decent-DP have no build for a later Python, so their tests get an environment of their own.
 VENV313 := build/python3.13
+# The newest Python has a startup hook of its own.
 VENV315 := build/python3.15
 # Python compiles the few modules that it imports much sooner than pip compiles all of them.
 INSTALL := -m pip install --quiet --no-compile --constraint constraints.txt --editable
@@ -38,6 +39,8 @@ PYTEST315 := $(VENV315)/bin/python -m pytest $(TIMEOUT)
 # A lane takes whole files, in the order of tests/conftest.py, since the tests of a file share launches.
 BY_FILE := --dist loadfile --no-loadscope-reorder
 IN_LANES = -n $(LANES) $(BY_FILE) --durations 30
+# At most one lane for each core: these tests compute, and each lane spends seconds on its imports.
+QUICK = --quiet -n logical --maxprocesses $(LANES) $(BY_FILE) -m "not (slow or exhaustive or python313)"
 # One thread each: several workers share the cores of one machine.
 export OMP_NUM_THREADS ?= 1
 export TOKENIZERS_PARALLELISM ?= false
@@ -70,9 +73,8 @@ test-all:
 python313: $(VENV313)/ready
 	$(PYTEST313) $(IN_LANES) -m "python313 and not exhaustive" $(ARGS)
 
-# The newest Python has a startup hook of its own.
 python315: $(VENV315)/ready
-	$(MAKE) --no-print-directory quick-tests PYTEST="$(PYTEST315)"
+	$(PYTEST315) $(QUICK) $(ARGS)
 	$(PYTEST315) -n 2 $(BY_FILE) -m "slow and not (exhaustive or python313)" \
 		tests/script_patches/test_startup.py tests/script_patches/test_installs.py $(ARGS)
 
@@ -88,9 +90,8 @@ lint: install
 types: install
 	$(BIN)/mypy
 
-# At most one lane for each core: these tests compute, and each lane spends seconds on its imports.
 quick-tests: $(COMPILED)
-	$(PYTEST) --quiet -n logical --maxprocesses $(LANES) $(BY_FILE) -m "not (slow or exhaustive or python313)" $(ARGS)
+	$(PYTEST) $(QUICK) $(ARGS)
 
 # Compiles the tests and what they import, which every lane would otherwise do at the same time.
 $(COMPILED): $(READY)

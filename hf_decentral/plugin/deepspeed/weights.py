@@ -15,7 +15,6 @@ from hf_decentral.job.checkpoint.flat_shards import State
 from hf_decentral.job.checkpoint.snapshot import ModelWeights, gather_tensors
 from hf_decentral.plugin.deepspeed.config import make_zero_refusal
 from hf_decentral.plugin.deepspeed.partition import Partition, Shard, find_stored_shard
-from hf_decentral.sync.gossip.consensus import view_as_integers
 from hf_decentral.sync.gossip.registry import list_gossip_handles
 from hf_decentral.sync.gossip.slices import WeightSlices
 from hf_decentral.sync.replicas.checks import Describe
@@ -41,7 +40,7 @@ class MasterSlices(WeightSlices):
         self._addresses = self._list_addresses()
         self._is_in_step = False
         self._model_checksums: list[int] | None = None  # None once the model has got the masters
-        self._sums_after_step: list[Tensor] = []
+        self._norms_after_step: Tensor | None = None
         if not all(messages.gather(any(self._rows.values()), node)):
             count = sum(get_full_shape(p).numel() for p in self._rows)
             raise make_zero_refusal(
@@ -73,7 +72,7 @@ class MasterSlices(WeightSlices):
         """Return the context of ZeRO's step, which overwrites whatever the script has put in the model."""
         self._is_in_step = True
         self._model_checksums = None
-        self._sums_after_step = []
+        self._norms_after_step = None
         try:
             self.refresh_from_model()
             with self._partition.gather_after_step():
@@ -83,15 +82,20 @@ class MasterSlices(WeightSlices):
 
     def record_masters(self) -> None:
         """Let gossip notice an edit of the master weights from now until the next step."""
-        self._sums_after_step = self._sum_masters()
+        self._norms_after_step = self._compute_norms()
 
-    def _sum_masters(self) -> list[Tensor]:
-        """Return a checksum of each buffer, without copying it or making the host wait."""
-        sums = []
-        for buffer in self._partition.buffers:
-            bits = view_as_integers(buffer.weights.data)
-            sums.append(bits.sum(dtype=bits.dtype))
-        return sums
+    def _compute_norms(self) -> Tensor:
+        """Return the norm of each slice. Unlike checksums, they take few kernels, and no host waits."""
+        slices = [rows.data for own in self._rows.values() for rows in own]
+        return torch.stack(torch._foreach_norm(slices, 1))
+
+    def _find_edited_masters(self) -> set[Tensor]:
+        """Return the parameters whose master weights have another norm than after the last step."""
+        if self._norms_after_step is None:
+            return set()
+        is_same = torch.isclose(self._compute_norms(), self._norms_after_step, 0, 0, equal_nan=True)
+        owners = [param for param, own in self._rows.items() for _ in own]
+        return {param for param, same in zip(owners, is_same.tolist(), strict=True) if not same}
 
     def refresh_from_model(self) -> None:
         """Point the slices at ZeRO's buffers again, if those have moved.
@@ -105,6 +109,7 @@ class MasterSlices(WeightSlices):
     def _follow_buffers(self) -> None:
         if self._addresses != self._list_addresses():  # as after engine.offload_states()
             self._addresses = self._list_addresses()
+            self._norms_after_step = None  # another device rounds them otherwise
             for shard, master in self._partition.list_masters():
                 views = shard.split_into_rows(master).values()
                 for rows, view in zip(self._rows[shard.param], views, strict=True):
@@ -114,16 +119,13 @@ class MasterSlices(WeightSlices):
         """Copy the script's edits of the model to the master weights, so :meth:`copy_to_model` keeps them."""
         before = self._model_checksums
         self._model_checksums = self._compute_model_checksums()
-        if before is None and self._has_script_edited_masters():
-            return  # they decide the next step, as in the stock job
+        edited = self._find_edited_masters() if before is None else set()
         for k, (shard, master) in enumerate(self._partition.list_masters()):
+            if shard.param in edited:
+                continue  # the masters decide the next step, as in the stock job
             if before is None or before[k] != self._model_checksums[k]:
                 in_model = shard.view_in_model().to(master.device)
                 master.copy_(torch.where(in_model == master.to(in_model.dtype), master, in_model))
-
-    def _has_script_edited_masters(self) -> bool:
-        recorded = list(map(int, self._sums_after_step))
-        return bool(recorded) and recorded != list(map(int, self._sum_masters()))
 
     @contextmanager
     def edit_between_steps(self) -> Iterator[None]:

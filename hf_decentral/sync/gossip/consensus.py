@@ -229,14 +229,9 @@ def compute_checksums(tensors: Sequence[Tensor]) -> list[int]:
     return torch.stack([total.to(sums[0].device) for total in sums]).tolist()
 
 
-def view_as_integers(tensor: Tensor) -> Tensor:
-    """Return a view of a tensor's bits, whose sum has no rounding."""
-    return tensor.view(_INT_BY_SIZE[tensor.itemsize])
-
-
 def _sum_bit_patterns(tensor: Tensor) -> Tensor:
     """Weight each row and column by its place, so that reordering them changes the sum."""
-    bits = view_as_integers(tensor)
+    bits = tensor.view(_INT_BY_SIZE[tensor.itemsize])
     bits = bits.flatten(1) if bits.dim() > 1 else bits.reshape(1, bits.numel())
     sums = torch.cat((bits.sum(0), bits.sum(1)))
     return (sums * torch.arange(1, len(sums) + 1, device=sums.device)).sum()

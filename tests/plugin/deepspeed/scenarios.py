@@ -197,13 +197,22 @@ class EditMasterWeights(TrainerCallback):
             safe_set_full_fp32_param(weight, torch.full(getattr(weight, "ds_shape", weight.shape), 0.5))
 
 
+class EditModel(TrainerCallback):
+    """Sets another norm's weight to 2 after step 2, in the model alone."""
+
+    def on_step_end(self, args, state, control, model, **kwargs):
+        if state.global_step == 2:
+            weight = model.model.layers[0].input_layernorm.weight
+            getattr(weight, "ds_tensor", weight).data.fill_(2.0)
+
+
 def edit_master_weights_and_save(folder, **options):
-    """Return the edited weight at the end of the run, and at the end of one that resumed from the edit."""
+    """Return the weights at the end of a run with both edits, and of one that resumed from them."""
     options |= {"bf16": True, "learning_rate": 1e-3}
-    whole = train(folder, callbacks=[EditMasterWeights], **runs.SAVES, **options)
+    whole = train(folder, callbacks=[EditMasterWeights, EditModel], **SAVES, **options)
     trainer = make_trainer(folder, **options)
     trainer.train(str(folder / "checkpoint-2"))
-    return whole["model.norm.weight"], runs.read_weights(trainer.model)["model.norm.weight"]
+    return whole, read_weights(trainer.model)
 
 
 def train_with_foreign_config(folder):

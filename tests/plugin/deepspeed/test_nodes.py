@@ -159,10 +159,11 @@ def test_an_edit_on_the_first_rank_reaches_all_nodes(pairs):
 
 
 @pytest.mark.parametrize("stage", [2, 3])
-def test_a_save_keeps_an_edit_of_the_master_weights(pairs, stage):
-    for whole, resumed in pairs[f"masters {stage}"]:
-        assert (whole - 0.5).abs().max() < 0.02
-        assert (resumed - 0.5).abs().max() < 0.02
+def test_a_save_keeps_an_edit_of_the_master_weights_and_one_of_the_model(pairs, stage):
+    for whole_and_resumed in pairs[f"masters {stage}"]:
+        for weights in whole_and_resumed:
+            assert (weights["model.norm.weight"] - 0.5).abs().max() < 0.02
+            assert (weights["model.layers.0.input_layernorm.weight"] - 2).abs().max() < 0.02
 
 
 def test_the_config_replaces_neither_the_optimizer_nor_the_groups(pairs, unsharded):

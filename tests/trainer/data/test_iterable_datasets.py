@@ -136,3 +136,4 @@ def test_a_save_at_the_end_of_an_epoch_leaves_out_no_row(tmp_path: Path) -> None
     """An epoch has five batches for each worker, and a step takes three."""
     first, second = run(2, _save_each_epoch, str(tmp_path))
     assert sorted(first[:ROWS] + second[:ROWS]) == list(range(2 * ROWS))
+    assert first[ROWS:] and set(first[ROWS : 2 * ROWS]).isdisjoint(second[ROWS : 2 * ROWS])
