@@ -175,7 +175,7 @@ class RunRecord:
             handler.traffic.stopwatch.on_gpu = device.type == "cuda"
 
     def start_timing_steps(self, began: float, device: torch.device) -> None:
-        """Count the steps anew, for a run that began at this ``time.perf_counter()``."""
+        """Count the steps from zero, for a run that began at this ``time.perf_counter()``."""
         from hf_decentral.sync.handlers.job_clock import JobClock
 
         self.steps = 0
