@@ -7,16 +7,20 @@ import json
 import os
 import socket
 import subprocess
+import time
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 import torch
+import torch.distributed as dist
 
 from hf_decentral.cli.doctor import DoctorCommand
 from hf_decentral.errors import SettingsError
 from hf_decentral.optimizers import accum_kernel
 from hf_decentral.tools.bench import doctor, update_check
 from hf_decentral.tools.bench.doctor import CheckResult
+from tests.processes import run
 from tests.scripts.launches import write_cpu_config
 from tests.warm import PYTHON
 
@@ -115,6 +119,26 @@ def test_the_silent_trap_and_a_bad_setting_are_found_under_the_launcher(tmp_path
     assert "Accelerator(cpu=should_use_cpu())" in rows["world"]["fix"]  # as the docs advise
     assert rows["settings"]["status"] == "fail"
     assert "'ring'" in rows["settings"]["found"]
+
+
+def _check_the_world_with_a_late_rank(rank, store):
+    import accelerate  # before the clock starts
+
+    dist.barrier()
+    dist.destroy_process_group()
+    dist.init_process_group(init_method=store, rank=rank, world_size=2)  # no backend
+    time.sleep(rank)
+    began = time.time()
+    with patch.object(accelerate, "Accelerator"):
+        list(doctor.check_distributed_env({"WORLD_SIZE": "2"}))
+    return began, time.time()
+
+
+@pytest.mark.processes
+def test_no_rank_closes_the_default_group_before_the_others_have_it(tmp_path):
+    store = (tmp_path / "store").as_uri()
+    (_, first_ended), (second_began, _) = run(2, _check_the_world_with_a_late_rank, store)
+    assert first_ended >= second_began
 
 
 @pytest.mark.processes

@@ -113,8 +113,10 @@ def check_distributed_env(environment: Mapping[str, str]) -> Iterator[CheckResul
     if started.isdigit() and int(started) > 1:
         seen = Accelerator().num_processes
         if torch.distributed.is_initialized():
-            if torch.distributed.get_backend() == "gloo":
-                torch.distributed.barrier()  # a slower process may still be connecting to this one
+            # A slower process may still be connecting to this one. Accelerate's default group has gloo
+            # without naming it as its backend.
+            if "cpu:gloo" in torch.distributed.get_backend_config():
+                torch.distributed.all_reduce(torch.zeros(1, device="cpu"))
             torch.distributed.destroy_process_group()  # this process will not train
         state = f"the launcher started {started} processes, Accelerate sees {seen}"
         yield _make_check_result("world", state, fix if seen != int(started) else "")
