@@ -104,6 +104,8 @@ def check_distributed_env(environment: Mapping[str, str]) -> Iterator[CheckResul
     import torch
     from accelerate import Accelerator
 
+    from hf_decentral.sync.transport.processes import get_backend
+
     started = environment.get("WORLD_SIZE", "")
     cpu = environment.get("ACCELERATE_USE_CPU", "").lower() in ("1", "true", "yes", "on", "y", "t")
     fix = (
@@ -113,10 +115,9 @@ def check_distributed_env(environment: Mapping[str, str]) -> Iterator[CheckResul
     if started.isdigit() and int(started) > 1:
         seen = Accelerator().num_processes
         if torch.distributed.is_initialized():
-            # A slower process may still be connecting to this one. Accelerate's default group has gloo
-            # without naming it as its backend.
-            if "cpu:gloo" in torch.distributed.get_backend_config():
-                torch.distributed.all_reduce(torch.zeros(1, device="cpu"))
+            cpu_tensor = torch.zeros(1, device="cpu")
+            if get_backend(cpu_tensor.device) == "gloo":
+                torch.distributed.all_reduce(cpu_tensor)  # a slower process may still be connecting
             torch.distributed.destroy_process_group()  # this process will not train
         state = f"the launcher started {started} processes, Accelerate sees {seen}"
         yield _make_check_result("world", state, fix if seen != int(started) else "")
