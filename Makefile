@@ -4,6 +4,7 @@
 # make python313   the tests of torchft and Decent-DP, which need python3.13; part of test-all
 # make python315   the quick tests and those of the startup hook on python3.15; part of test-all
 # make exhaustive   the further cells of the tests' tables, which test-all leaves out; run it before a release
+# make gpu   the README's uses, all methods, speed and loss on a real GPU; PARTS=... picks some, DEVICE=virtual rehearses
 # make docs   the manual as a searchable site, in build/site; fails on a broken link
 # make soak   5 hosts train for 20 minutes through 50 random faults; then 300 runs are interrupted and resumed
 # make slurm   the sbatch files and `reproduce --submit` under a real Slurm; needs root, slurm-wlm and munge
@@ -48,10 +49,17 @@ export TOKENIZERS_PARALLELISM ?= false
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: demo docs test test-all exhaustive lint types quick-tests virtual-gpu versions oldest newest clients soak slurm install clean
-.PHONY: oldest-deepspeed transformers4 libraries frameworks python313 python315
+.PHONY: gpu oldest-deepspeed transformers4 libraries frameworks python313 python315
 
 demo: $(BASIC)
 	$(BIN)/hf-decentral demo --output_dir runs/demo --json runs/demo/demo.json $(ARGS)
+
+ifeq ($(DEVICE),virtual)
+gpu: ON_DEVICE = $(BIN)/python -m tests.virtual_gpu
+gpu: GPU_FLAGS = --small --minutes 30 --output_dir runs/virtual_gpu
+endif
+gpu: $(READY)
+	$(ON_DEVICE) $(BIN)/python -m benchmarks.gpu $(PARTS) $(GPU_FLAGS) $(ARGS)
 
 # From nothing each time, since Sphinx checks only the links of the pages that it reads again.
 docs: install

@@ -37,7 +37,7 @@ def _build_table(checks: list[CheckResult]) -> Table:
     return table
 
 
-def _require_two_gpus() -> None:
+def _require_gpu() -> None:
     import torch
 
     if "LOCAL_RANK" in os.environ:
@@ -46,10 +46,10 @@ def _require_two_gpus() -> None:
             "it starts its own workers",
             "run it without the launcher",
         )
-    if (count := torch.cuda.device_count()) < 2:
+    if not torch.cuda.device_count():
         raise SettingsError(
-            f"--two-gpus was given, and torch {torch.__version__} sees {count}",
-            "expected two GPUs or more",
+            f"--two-gpus was given, and torch {torch.__version__} sees no GPU",
+            "expected one or more; the nodes can share one",
             "check nvidia-smi and CUDA_VISIBLE_DEVICES, or leave the flag out",
         )
 
@@ -58,16 +58,16 @@ def _require_two_gpus() -> None:
 class DoctorCommand:
     """Check this machine for problems and suggest fixes; exit with code 1 if a run would fail.
 
-    With --two-gpus, a run passes if its loss falls, both workers end with equal weights, and its distance is
+    With --two-gpus, a run passes if its loss falls, all workers end with equal weights, and its distance is
     within the method's limit. The distance is how far the weights end from stock DDP's, as a share of how far
-    those moved; a resumed run is compared with the undisturbed one. The limits come from virtual GPUs.
+    those moved; a resumed run is compared with the undisturbed one.
     A run that hangs is ended after a quarter of --minutes. DECENTRAL_ and ACCELERATE_ variables are ignored.
     """
 
     config_file: Path | None = option("Launch file to check; default: Accelerate's default config.")
     json: Path | None = option("Write the result to this JSON file.")
     compile: bool = option("Check the compiled kernels on CPUs too; on GPUs they are always checked.", False)
-    two_gpus: bool = option("Instead, train with each method on two GPUs, and print a report.", False)
+    two_gpus: bool = option("Instead, train with each method on GPUs that act as nodes; one GPU will do.", False)
     model: str = option("With --two-gpus: the size of GPT-2, such as gpt2-small.", "gpt2-tiny")
     minutes: float = option("With --two-gpus: the time limit.", 10.0)
 
@@ -75,7 +75,7 @@ class DoctorCommand:
         """Run the checks and print their results."""
         self._check_flags()
         if self.two_gpus:
-            _require_two_gpus()
+            _require_gpu()
             raise typer.Exit(0 if self._train_on_two_gpus() else 1)
         checks = run_checks(os.environ, self.config_file, self.compile)
         healthy = all(check.status != "fail" for check in checks)
@@ -103,27 +103,21 @@ class DoctorCommand:
     def _train_on_two_gpus(self) -> bool:
         """Do all runs and print their report, also after Ctrl-C; return whether all passed."""
         from hf_decentral.tools.bench.two_gpus import train_all
-        from hf_decentral.tools.bench.two_gpus_report import (
-            RUNS,
-            STEPS,
-            Outcome,
-            describe_machine,
-            format_block,
-        )
+        from hf_decentral.tools.bench.two_gpus_report import RUNS, Outcome, describe_machine, format_block
 
         began = time.monotonic()
         heading = describe_machine()
         outcomes = dict.fromkeys(RUNS, Outcome("not finished: interrupted"))
-        errors.print(f"Training {len(RUNS)} runs on two GPUs, for at most {self.minutes:g} minutes.")
+        errors.print(f"Training {len(RUNS)} runs, for at most {self.minutes:g} minutes.")
         with exit_on_signals(), TemporaryDirectory(prefix="hfd-doctor-") as folder:
             try:
                 for run, outcome in train_all(RUNS, self.model, 60 * self.minutes, Path(folder)):
                     outcomes[run] = outcome
                     errors.out(f"{time.monotonic() - began:4.0f} s  {run.name}: {outcome.status}")
             finally:
-                heading.append(f"{self.model} in fp16, {STEPS} steps a run; {time.monotonic() - began:.0f} s")
+                heading.append(f"{self.model}; {time.monotonic() - began:.0f} s")
                 console.out(format_block(heading, outcomes), highlight=False)
-                passed = all(outcome.status == "ok" for outcome in outcomes.values())
+                passed = not any(outcome.has_failed for outcome in outcomes.values())
                 runs = to_jsonable({run.name: outcome._asdict() for run, outcome in outcomes.items()})
                 logs = {log.stem: log.read_text("utf-8", "replace") for log in Path(folder).glob("*.log")}
                 write_json(self.json, {"ok": passed, "conditions": heading, "runs": runs, "logs": logs})

@@ -87,7 +87,7 @@ def _refuse_optim_flag_of_old_transformers(
 def _copy_class_location(replacement: type, stock: type) -> None:
     """Copy the attributes by which ``inspect`` finds a class's module and source, and pickle the class."""
     for name in ("__module__", "__qualname__", "__firstlineno__"):
-        setattr(replacement, name, getattr(stock, name))
+        setattr(replacement, name, getattr(stock, name, None))
 
 
 def _copy_stock_signatures_and_source(mixin: Any, stock: type) -> None:

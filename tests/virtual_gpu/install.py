@@ -133,6 +133,7 @@ def _patch_bindings(torch: Any, native: Any) -> None:
         _cuda_setStream=lambda **ids: generic.set_stream(torch.Stream(**ids)),
         _cuda_synchronize=generic.synchronize,
         _cuda_emptyCache=lambda: None,
+        _host_emptyCache=lambda: None,
         _cuda_resetPeakMemoryStats=lambda i: (_step_peaks.clear(), native.memory(True)),
         _cuda_sleep=lambda cycles: None,
         _accelerator_isAllocatorInitialized=lambda: False,

@@ -164,4 +164,4 @@ def _agree_on_epoch_seed(epoch: int, gather: Gather) -> int:
 
 def iterate_in_chunks(items: Iterable[Any], size: int) -> Iterator[list[Any]]:
     """Yield lists of ``size`` items; the last may be shorter."""
-    return map(list, batched(items, size, strict=False))
+    return map(list, batched(items, size))  # noqa: B911 (torch 2.11's images have Python 3.12)

@@ -301,6 +301,11 @@ def read_host_sent_bytes() -> int:
     return _parse_sent_bytes(_run_command(*_STATISTICS_COMMAND))
 
 
+def set_host_upload(rate: str) -> None:
+    """Limit what this process's emulated host sends from now on, to a bandwidth such as ``"10gbit"``."""
+    _run_command(*_make_rate_limit_command(DEVICE, rate, QUEUE_SECONDS))
+
+
 def _parse_sent_bytes(statistics: str) -> int:
     return sum(int(queue["bytes"]) for queue in json.loads(statistics))
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import statistics
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 import torch
@@ -29,6 +29,7 @@ class UpdateTimes(NamedTuple):
     unfused: float
     fused: float | None  # None if it was not tried, or has failed
     failure: str | None
+    alone: float | None = None  # fused, and without gossip's work
 
     def describe(self) -> str:
         """Return the times in one line."""
@@ -38,18 +39,20 @@ class UpdateTimes(NamedTuple):
         return f"{size}: fused AdamW {1e3 * self.adamw:.2f} ms; with averaging, {', '.join(parts)}"
 
 
-def time_updates(compile_on_cpu: bool) -> UpdateTimes:
+def time_updates(compile_on_cpu: bool, shapes: Sequence[Sequence[int]] = ()) -> UpdateTimes:
     """Time the optimizers in turns, on the first GPU or else on the CPU.
 
     Compiling the kernel includes a comparison with the unfused update.
     """
     device = torch.device("cuda", 0) if torch.cuda.is_available() else torch.device("cpu")
-    params = [nn.Parameter(torch.randn(_ELEMENTS[device.type], device=device)) for _ in range(_TENSORS)]
+    shapes = shapes or [[_ELEMENTS[device.type]]] * _TENSORS
+    params = [nn.Parameter(torch.randn(shape, device=device)) for shape in shapes]
     for parameter in params:
         parameter.grad = torch.randn_like(parameter)
     steps = {"adamw": torch.optim.AdamW(params, fused=True).step, "unfused": _make_gossip_step(params, False)}
     if compile_on_cpu or device.type == "cuda":
         steps["fused"] = _make_gossip_step(params, True)
+        steps["alone"] = AccumAdamW(params, accum=_WINDOW, fused=True).step
     seconds: dict[str, list[float]] = {name: [] for name in steps}
     for _ in range(1 + _REPEATS):
         for name, step in steps.items():
@@ -61,7 +64,8 @@ def time_updates(compile_on_cpu: bool) -> UpdateTimes:
     failure = accum_kernel.failures.get(device)
     fused = medians.get("fused") if failure is None else None
     elements = sum(parameter.numel() for parameter in params)
-    return UpdateTimes(device, elements, medians["adamw"], medians["unfused"], fused, failure)
+    alone = medians.get("alone") if failure is None else None
+    return UpdateTimes(device, elements, medians["adamw"], medians["unfused"], fused, failure, alone)
 
 
 def _make_gossip_step(params: list[nn.Parameter], fused: bool) -> Callable[[], object]:
