@@ -77,7 +77,9 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("parts", nargs="*", metavar="PART", help="default: all")
     parser.add_argument("--output_dir", type=Path, default=Path("runs/gpu"))
-    parser.add_argument("--only", type=re.compile, default="", help="a pattern in the names of the runs to do")
+    parser.add_argument(
+        "--only", type=re.compile, default="", help="a pattern in the names of the runs to do"
+    )
     parser.add_argument("--minutes", type=float, default=8, help="the time limit of each part")
     parser.add_argument("--small", action="store_true", help="tiny models and few steps, for virtual GPUs")
     parser.add_argument("--text", type=Path, help="for `loss`; default: the source of installed libraries")

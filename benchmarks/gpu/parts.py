@@ -5,8 +5,7 @@ from __future__ import annotations
 import os
 import re
 import time
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -70,12 +69,6 @@ def format_tables(results: Sequence[Result]) -> str:
         heading = ["run", *columns, "status"]
         blocks.append("\n".join(f"| {' | '.join(row)} |" for row in (heading, ["---"] * len(heading), *rows)))
     return "\n\n".join(blocks)
-
-
-@contextmanager
-def emulate_nodes(count: int) -> Iterator[NamespaceHosts]:
-    with NamespaceHosts([UNSHAPED] * count) as hosts:
-        yield hosts
 
 
 def make_environment(hosts: NamespaceHosts, node: int) -> dict[str, str]:

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from importlib.util import find_spec
 
-from benchmarks.gpu.parts import Part, Result, emulate_nodes, make_environment
+from benchmarks.gpu.parts import UNSHAPED, Part, Result, make_environment
 from hf_decentral.tools.bench.gpu_nodes import Nodes, do_runs_in_turn, interleave
 from hf_decentral.tools.bench.namespaces import NamespaceHosts
 
@@ -31,7 +31,13 @@ def start_nodes(part: Part, hosts: NamespaceHosts, count: int, names: Sequence[s
     commands = []
     environments = []
     for node in range(count):
-        ranks = {"RANK": node, "GROUP_RANK": node, "WORLD_SIZE": count, "LOCAL_RANK": 0, "LOCAL_WORLD_SIZE": 1}
+        ranks = {
+            "RANK": node,
+            "GROUP_RANK": node,
+            "WORLD_SIZE": count,
+            "LOCAL_RANK": 0,
+            "LOCAL_WORLD_SIZE": 1,
+        }
         variables = {name: str(value) for name, value in ranks.items()}
         commands.append(hosts.wrap_command(node, command))
         environments.append(make_environment(hosts, node) | hosts.rendezvous_env_vars | variables)
@@ -45,8 +51,10 @@ def run(part: Part) -> Iterator[Result]:
         yield Result("decent_dp", {}, "not run: it needs Python 3.13, and the extra `rivals`")
     alone = [f"{model}-alone" for model in MODELS]
     together = [f"{model}-{method}" for model in MODELS for method in methods]
+    if not part.is_small:  # a virtual NCCL has no kernel that waits
+        together.insert(0, "gpt2-waiting")
     run_seconds = part.get_seconds_left() if part.is_small else RUN_SECONDS
-    with emulate_nodes(2) as hosts:
+    with NamespaceHosts([UNSHAPED] * 2) as hosts:
         for count, names in ((1, alone), (2, together)):
             start = partial(start_nodes, part, hosts, count)
             chosen = list(filter(part.includes, names))

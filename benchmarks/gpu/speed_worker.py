@@ -96,6 +96,35 @@ def time_alone(name: str, is_small: bool) -> dict[str, Any]:
     }
 
 
+def time_beside_waiting_nccl(name: str) -> dict[str, Any]:
+    """Time node 0's passes with and without a collective that waits for node 1, which is idle. Collective."""
+    store = dist.distributed_c10d._get_default_store()
+    message = torch.zeros(1 << 24, device=GPU)
+    dist.all_reduce(message)
+    if dist.get_rank() == 1:
+        store.wait(["passes timed"])
+        dist.all_reduce(message, async_op=True).wait()
+        return {}
+    model = build_model(name, is_small=False)
+    tokens = torch.randint(model.config.vocab_size, BATCHES[name], device=GPU)
+
+    def time_passes() -> float:
+        began = read_clock()
+        for _ in range(WARM_STEPS):
+            with torch.autocast("cuda", torch.bfloat16):
+                loss = model(input_ids=tokens, labels=tokens).loss
+            loss.backward()
+        return 1000 * (read_clock() - began) / WARM_STEPS
+
+    time_passes()
+    alone = time_passes()
+    work = dist.all_reduce(message, async_op=True)
+    beside = time_passes()
+    store.set("passes timed", "")
+    work.wait()
+    return {f"{name}-passes-beside-waiting-nccl": {"ms": beside, "over_alone": beside / alone}}
+
+
 def agree_on_largest(value: float) -> float:
     values = torch.tensor([value], device=GPU)
     dist.all_reduce(values, dist.ReduceOp.MAX)
@@ -204,6 +233,8 @@ def do_run(is_small: bool, run_name: str) -> dict[str, Any]:
     began = time.monotonic()
     if method == "alone":
         rows = time_alone(name, is_small)
+    elif method == "waiting":
+        rows = time_beside_waiting_nccl(name)
     else:
         rates = RATES[:1] if method == "none" else RATES
         rows = time_method(name, method, rate or list(rates), is_small)

@@ -1,4 +1,4 @@
-"""The parts ``uses`` and ``loss`` of ``make gpu``: the package's scripts, launched as a user launches them."""
+"""The parts ``uses`` and ``loss`` of ``make gpu``: the package's scripts, launched as users do."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from benchmarks.gpu.parts import ROOT, Part, Result, emulate_nodes, make_environment
+from benchmarks.gpu.parts import ROOT, UNSHAPED, Part, Result, make_environment
 from hf_decentral.tools.bench.gpu_nodes import Nodes, interleave
 from hf_decentral.tools.bench.namespaces import NamespaceHosts
 
@@ -33,7 +33,7 @@ SMALL_TRANSLATION = (
     "--size tiny --vocabulary_size 512 --max_samples 400 --max_tokens 512 --max_steps 4 --max_eval_samples 8 "
     "--max_predict_samples 4 --generation_max_length 8 --tf32 false --dataloader_num_workers 0"
 )
-SUMMARY_FIGURES = ("val_loss", "bleu", "meteor", "steps", "tokens", "step_seconds")
+SUMMARY_FIGURES = ("device", "val_loss", "bleu", "meteor", "steps", "tokens", "step_seconds")
 LOSS_METHODS = {
     "ddp": "--topology allreduce --averaging plain",
     "int4": "--topology allreduce --averaging int4",
@@ -104,13 +104,15 @@ def read_figures(output_dir: Path, output: str) -> dict[str, Any]:
     return {"val_loss": float(loss[1])} if loss else {}
 
 
-def run_commands(part: Part, *stages: Sequence[Command]) -> Iterator[Result]:
-    """Run each stage's commands side by side, in a folder that has the files of ``hf-decentral init``."""
+def run_commands(part: Part, commands: Sequence[Command], latency: float = 0.0) -> Iterator[Result]:
+    """Run commands side by side, in a folder that has the files of ``hf-decentral init --all``."""
     for name in ("accelerate_configs", "scripts"):
-        (part.folder / name).symlink_to(ROOT / name)
-    with emulate_nodes(max(command.nodes for stage in stages for command in stage)) as hosts:
-        for stage in stages:
-            yield from interleave(run_command(part, hosts, command) for command in stage)
+        if not (part.folder / name).exists():
+            (part.folder / name).symlink_to(ROOT / name)
+    if commands:
+        nodes = max(command.nodes for command in commands)
+        with NamespaceHosts([UNSHAPED] * nodes, latency) as hosts:
+            yield from interleave(run_command(part, hosts, command) for command in commands)
 
 
 def run_uses(part: Part) -> Iterator[Result]:
@@ -134,8 +136,14 @@ def run_uses(part: Part) -> Iterator[Result]:
         Command("accumadam-oracle", "-m benchmarks.gpu.accumadam_oracle", 1, "agrees", True),
         Command("doctor", "-m hf_decentral.cli doctor", 1),
     ]
-    if chosen := [command for command in commands if part.includes(command.name)]:
-        yield from run_commands(part, chosen)
+    yield from run_commands(part, [command for command in commands if part.includes(command.name)])
+    distant = [
+        Command("distant-auto", f"--config_file accelerate_configs/auto.yaml {example} --max_steps 12"),
+        Command("distant-accumadam", f"{AER} {example} --optim accumadam --max_steps 12"),
+    ]
+    yield from run_commands(
+        part, [command for command in distant if part.includes(command.name)], latency=0.025
+    )
 
 
 def write_source_text(file: Path, is_small: bool) -> None:
@@ -164,4 +172,5 @@ def run_loss(part: Part) -> Iterator[Result]:
     prepare = Command("tokenize", f"{GPT2.removeprefix(AER)} {flags} --prepare_only", nodes=1)
     commands = [Command(name, f"{GPT2} {flags} {method}") for name, method in LOSS_METHODS.items()]
     if chosen := [command for command in commands if part.includes(command.name)]:
-        yield from run_commands(part, [prepare], chosen)
+        yield from run_commands(part, [prepare])
+        yield from run_commands(part, chosen)

@@ -67,7 +67,9 @@ class DoctorCommand:
     config_file: Path | None = option("Launch file to check; default: Accelerate's default config.")
     json: Path | None = option("Write the result to this JSON file.")
     compile: bool = option("Check the compiled kernels on CPUs too; on GPUs they are always checked.", False)
-    two_gpus: bool = option("Instead, train with each method on GPUs that act as nodes; one GPU will do.", False)
+    two_gpus: bool = option(
+        "Instead, train with each method on GPUs that act as nodes; one GPU will do.", False
+    )
     model: str = option("With --two-gpus: the size of GPT-2, such as gpt2-small.", "gpt2-tiny")
     minutes: float = option("With --two-gpus: the time limit.", 10.0)
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import os
 from collections import Counter
-from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -14,23 +13,18 @@ import psutil
 from hf_decentral.errors import SettingsError
 from hf_decentral.launch.messages import MachineInfo
 from hf_decentral.launch.output import format_count
+from hf_decentral.utils.gpus import are_cpus_requested, check_gpus_are_usable
 
-CPU_VARIABLES = "ACCELERATE_USE_CPU", "CUDA_VISIBLE_DEVICES"
 _CGROUP = Path("/sys/fs/cgroup")
 # The files with a container's quota and its period, in cgroup v2 and v1.
 _CPU_QUOTAS = ("cpu.max",), ("cpu/cpu.cfs_quota_us", "cpu/cpu.cfs_period_us")
-
-
-def are_cpus_requested(variables: Mapping[str, str]) -> bool:
-    """Return whether an environment hides all GPUs, or tells Accelerate to use CPUs."""
-    use_cpu, visible = (variables.get(name, "unset").lower() for name in CPU_VARIABLES)
-    return use_cpu in ("1", "y", "yes", "t", "true", "on") or visible in ("", "-1")
 
 
 def find_gpus() -> list[str]:
     """Return the names of the visible GPUs; none if Accelerate is told to use CPUs."""
     import torch
 
+    check_gpus_are_usable()
     if are_cpus_requested(os.environ) or not torch.cuda.is_available():
         return []
     return [torch.cuda.get_device_name(index) for index in range(torch.cuda.device_count())]

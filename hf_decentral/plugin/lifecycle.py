@@ -18,6 +18,7 @@ from hf_decentral.errors import MismatchError
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.job.config.strategy import AUTO
 from hf_decentral.plugin.comparison import MachineComparison
+from hf_decentral.plugin.devices import name_device
 from hf_decentral.plugin.global_batch import explain_unused_balance, refuse_same_batch_in_loop
 from hf_decentral.plugin.report import RunReport
 from hf_decentral.sync.codecs.gradients.formats import AUTO_FORMAT
@@ -78,6 +79,7 @@ class RunLifecycle:
         self._num_starts += 1
         if self._num_starts == 1:
             self.find_machines(model)
+            self._state.devices = " and ".join(dict.fromkeys(self.handler.gather(name_device(device))))
             self.handler.group_node_processes_into_one_worker(model)
             self.report.announce_run(model, device, sharding)
             # Only the model's configs are compared here, since a plain DDP script exposes nothing else.

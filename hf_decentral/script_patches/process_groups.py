@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import inspect
 import os
-from collections.abc import Sequence
 from datetime import timedelta
 from typing import Any
 
@@ -90,36 +89,23 @@ def _run_barrier_on_own_gpu(original: Method, *args: Any, **kwargs: Any) -> obje
     return original(*args, **kwargs)
 
 
-def _list_machines(ranks: Sequence[int], size: int) -> list[int]:
-    """Return the machine of each member of a new group; the default group names no ranks."""
-    return read_launch_info().list_machines(ranks or range(size)) or [0] * size
-
-
 def _create_group(original: Method, *args: Any, **kwargs: Any) -> tuple[object, object]:
     """Create a process group as torch does, but a staged one where NCCL would span machines."""
     from torch.distributed import distributed_c10d as c10d
 
-    from hf_decentral.sync.transport.layout import STAGED_BACKEND
+    from hf_decentral.sync.transport.routes import STAGED_BACKEND, list_machines, register_staged_backend
 
     given = inspect.signature(original).bind(*args, **kwargs).arguments
     asked = given["backend"]
-    machines = _list_machines(given["global_ranks_in_group"], given["group_size"])
+    machines = list_machines(given["global_ranks_in_group"], given["group_size"])
     if len(set(machines)) > 1 and "nccl" in str(c10d.BackendConfig(asked)):
-        if STAGED_BACKEND not in c10d.Backend.backend_list:
-            c10d.Backend.register_backend(STAGED_BACKEND, _create_staged_group, True, ["cpu", "cuda"])
+        register_staged_backend()
         # With a device_id, torch would make later groups by splitting this one's NCCL communicator.
         given |= {"backend": STAGED_BACKEND, "device_id": None}
     group, store = original(**given)
     if given["backend"] != asked and group in c10d._world.pg_map:
         c10d._world.pg_map[group] = asked, store  # which later groups inherit, and get_backend() returns
     return group, store
-
-
-def _create_staged_group(group: Any, nccl_options: object) -> Any:
-    from hf_decentral.sync.transport.staged import StagedGroup
-
-    machines = _list_machines(group.global_ranks_in_group, group.group_size)
-    return StagedGroup(group.store, group.group_rank, machines, group.timeout)
 
 
 def _init_gloo_on_forwarded_device(

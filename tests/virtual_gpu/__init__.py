@@ -19,6 +19,10 @@ missing. These findings are printed, and the run goes on:
     race     two streams touch the same bytes in no order; false for interleaved strided views
     reuse    a stream goes on after freeing memory that another may still use, without ``record_stream``
     foreign  a kernel runs on another GPU than the worker's or VIRTUAL_GPU_SPARE, of several that are visible
+    queued   a thread that answers reads or rescues uses a stream that may be NCCL's, or wait for it
+    load     such a thread is the first to launch a kernel; CUDA would load it once NCCL's kernel has ended
+
+A communicator runs its calls in order, so between distant machines each ``nccl`` event costs a round trip.
 
 As in torch 2.15, ``get_future()`` makes the calling stream wait for NCCL. On the default stream that counts
 as a ``stall``, which ``--report`` lists. VIRTUAL_GPU_NCCL=2.14 gives the futures of the other releases.

@@ -36,20 +36,20 @@ static void note(const char* kind, const string& what) {
 }
 
 // ---- streams: each has a vector clock of the work that it has waited for ----
-using Clock = std::array<int64_t, 33>;  // the default stream and CUDA's pool of 32
-static Clock clocks[33], host;
+using Clock = std::array<int64_t, 65>;  // the default stream, and torch's pools of 32 with low and high priority
+static Clock clocks[65], host;
 static thread_local int device_now = 0, stream_now = 0;
 static void join(Clock& a, const Clock& b) {
   LOCK;
-  for (int s = 0; s < 33; s++) a[s] = std::max(a[s], b[s]);
+  for (int s = 0; s < 65; s++) a[s] = std::max(a[s], b[s]);
 }
 static void host_waits(const Clock& c, const string& why) {
   join(host, c);
   note("sync", why);
 }
-static int pool_stream() {
-  static std::atomic<int> next;
-  return 1 + next++ % 32;
+static int pool_stream(bool high = false) {
+  static std::atomic<int> next[2];
+  return 1 + 32 * high + next[high]++ % 32;
 }
 
 // ---- memory ----
@@ -67,7 +67,7 @@ struct Block {
   std::vector<Access> seen;
   int64_t size() { return (memory.nbytes() + 511) / 512 * 512; }
 };
-static auto* freed = new std::vector<Access>[33];  // by stream: accesses to memory that it may hand out again
+static auto* freed = new std::vector<Access>[65];  // by stream: accesses to memory that it may hand out again
 static void release(void* context) {
   LOCK;
   std::unique_ptr<Block> b((Block*)context);
@@ -156,8 +156,8 @@ struct Guard : impl::DeviceGuardImplInterface {
   }
   Stream getStream(Device d) const override { return make(d, stream_now); }
   Stream getDefaultStream(Device d) const override { return make(d, 0); }
-  Stream getNewStream(Device d, int) const override { return make(d, pool_stream()); }
-  Stream getStreamFromGlobalPool(Device d, bool) const override { return make(d, pool_stream()); }
+  Stream getNewStream(Device d, int priority) const override { return make(d, pool_stream(priority < 0)); }
+  Stream getStreamFromGlobalPool(Device d, bool high) const override { return make(d, pool_stream(high)); }
   Stream exchangeStream(Stream s) const override {
     return make(s.device(), std::exchange(stream_now, s.id()));
   }

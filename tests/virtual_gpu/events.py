@@ -6,26 +6,34 @@ import json
 import os
 import statistics
 import sys
+import threading
 from collections import Counter
 from functools import cache
 from pathlib import Path
 
 from tests.virtual_gpu.build import TORCH
 
-FINDINGS = ("race", "reuse", "foreign")
+FINDINGS = ("race", "reuse", "foreign", "queued", "load")
+LAST_STREAM_OF_NCCLS_POOL = 32
+ANSWERING_THREADS = ("hf_decentral reads", "hf_decentral moments", "rescue")
+COPIES = ("copy_", "_local_scalar_dense")  # for which CUDA loads nothing
 MARK = "[virtual GPU"
 steps: list[Counter[str]] = [Counter()]
 _printed: set[str] = set()
+_loaded_kernels: set[str] = set()
 
 
 @cache
 def _shorten_path(file: str) -> str | None:
-    """Return the last parts of a file's path, or None for torch's files."""
-    return None if file.startswith(str(TORCH)) else "/".join(file.split("/")[-3:])
+    """Return the last parts of a file's path, or None for torch's files and this one."""
+    return None if file.startswith((str(TORCH), __file__)) else "/".join(file.split("/")[-3:])
 
 
 def note(kind: str, what: str) -> None:
     """Count an event under the innermost line outside torch, and print each finding once."""
+    is_answering = threading.current_thread().name.startswith(ANSWERING_THREADS)
+    if is_answering and kind == "race":  # these threads wait by querying events, which orders nothing here
+        return
     frame = sys._getframe().f_back
     while frame and not (file := _shorten_path(frame.f_code.co_filename)):
         frame = frame.f_back
@@ -35,6 +43,18 @@ def note(kind: str, what: str) -> None:
     if kind in FINDINGS and key not in _printed:
         _printed.add(key)
         print(f"{MARK}, rank {os.environ.get('RANK')}] {kind}: {what} at {where}", file=sys.stderr)
+    if kind == "kernel" and is_answering:
+        _check_kernel(what)
+    if kind == "kernel":
+        _loaded_kernels.add(what)
+
+
+def _check_kernel(kernel: str) -> None:
+    """Note what would make a kernel wait for NCCL's, in a thread that must work while NCCL waits."""
+    if sys.modules["torch"].cuda.current_stream().stream_id <= LAST_STREAM_OF_NCCLS_POOL:
+        note("queued", kernel)
+    if kernel not in _loaded_kernels and kernel.split()[0] not in COPIES:
+        note("load", kernel)
 
 
 def end_step(live_bytes: int, peak_bytes: int) -> None:

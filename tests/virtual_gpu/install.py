@@ -90,7 +90,8 @@ def _patch_cuda(torch: Any, native: Any) -> None:
         def __new__(cls, device: object = None, priority: int = 0, **ids: int) -> Any:
             if ids:
                 return super().__new__(cls, **ids)
-            return super().__new__(cls, f"cuda:{cuda._get_device_index(device, optional=True)}")
+            index = cuda._get_device_index(device, optional=True)
+            return super().__new__(cls, f"cuda:{index}", priority=priority)
 
     class Event(torch.Event):
         def __new__(

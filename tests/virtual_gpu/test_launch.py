@@ -12,6 +12,8 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from hf_decentral.tools.bench.launch import run_workers
+from hf_decentral.tools.bench.namespaces import NamespaceHosts
 from tests import processes, warm
 from tests.cells import both_parts
 from tests.launch.base_model import save_base_model
@@ -287,6 +289,26 @@ def test_a_streams_traffic_inside_a_node_has_its_own_nccl_group(machines, route,
         machines, f"{route} --optim accumadam --averaging 'stream(8,3)' {train} --output_dir out", gpus
     )
     assert "hf-decentral: 2 workers " in output
+
+
+@pytest.mark.ci_cells("answer-stream", "rescue-int4")
+@pytest.mark.parametrize("case", ["answer-plain", "answer-stream", "rescue-int4", "rescue-stream"])
+def test_a_read_is_answered_and_a_step_is_rescued_while_nccl_waits(case, python, tmp_path):
+    ended = run_on_two_gpus(python, "waiting_nccl.py", tmp_path, *case.split("-"))
+    assert not ended.returncode and MARK not in ended.stderr, ended.stderr
+
+
+def test_nccl_connects_at_the_start_is_timed_on_a_ring_and_gets_every_message(python, tmp_path):
+    ended = run_on_gpus(4, python, "waiting_nccl.py", tmp_path, "start")
+    assert not ended.returncode and MARK not in ended.stderr, ended.stderr
+
+
+@needs_namespaces
+def test_between_distant_machines_no_method_queues_its_messages_in_nccl(python, tmp_path, capfd):
+    command = [str(python), str(HERE / "waiting_nccl.py"), str(tmp_path), "send_far"]
+    with NamespaceHosts(["1gbit"] * 2, latency=0.005) as hosts:
+        run_workers(hosts, 1, command, VARIABLES | {"CUDA_VISIBLE_DEVICES": "0"})
+    assert MARK not in capfd.readouterr().err
 
 
 def test_doctor_reports_on_two_gpus_despite_an_error_and_a_hang(python, tmp_path):

@@ -12,7 +12,7 @@ from contextlib import closing
 
 from hf_decentral.errors import LaunchError
 from hf_decentral.job.checkpoint.rescue import CALL_VARIABLE, RESUME_VARIABLE
-from hf_decentral.launch import commands, config_file, devices, settings
+from hf_decentral.launch import commands, config_file, settings
 from hf_decentral.launch.job.collect import Problems
 from hf_decentral.launch.job.follow import RunFollower
 from hf_decentral.launch.job.peers import RunKey
@@ -27,6 +27,7 @@ from hf_decentral.launch.ssh.target import ENVIRONMENT_VARIABLE
 from hf_decentral.launch.sync.upload.inputs import find_checkpoint_kept_aside
 from hf_decentral.launch.sync.upload.setup import MachineSetup
 from hf_decentral.launch.workers.random_seed import choose_random_seed
+from hf_decentral.utils.gpus import CPU_VARIABLES, are_cpus_requested
 from hf_decentral.utils.launched import DETACHED_VARIABLE, RANDOM_SEED_VARIABLE
 
 
@@ -96,9 +97,7 @@ class DetachedTraining:
     def _should_use_gpus(self, setup: MachineSetup) -> bool:
         """Return whether the run uses GPUs, which this machine's own devices do not decide."""
         path = self._options.config_file
-        if devices.are_cpus_requested(
-            {**os.environ, **(config_file.read_device_variables(path) if path else {})}
-        ):
+        if are_cpus_requested({**os.environ, **(config_file.read_device_variables(path) if path else {})}):
             return False
         having = setup.list_machines_with_gpus()
         if having and (lacking := [target for target in self._group.logins.targets if target not in having]):
@@ -117,7 +116,7 @@ class DetachedTraining:
         """Return the variables that all machines get."""
         variables = dict(self._group.logins.targets[0].variables)
         if not self._uses_gpus:
-            variables |= {name: os.environ[name] for name in devices.CPU_VARIABLES if name in os.environ}
+            variables |= {name: os.environ[name] for name in CPU_VARIABLES if name in os.environ}
         return variables
 
     def _make_key(self) -> RunKey:

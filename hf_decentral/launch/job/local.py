@@ -30,6 +30,7 @@ from hf_decentral.launch.sync.upload.setup import MachineSetup
 from hf_decentral.launch.versions import compute_text_checksum
 from hf_decentral.launch.workers.elastic import FirstMachineLost
 from hf_decentral.launch.workers.supervisor import FAILED
+from hf_decentral.utils.gpus import are_cpus_requested
 
 
 class LocalTraining:
@@ -116,7 +117,7 @@ class LocalTraining:
 
 
 def _warn_of_unused_gpus(setup: MachineSetup) -> None:
-    if devices.are_cpus_requested(os.environ) or not (having := setup.list_machines_with_gpus()):
+    if are_cpus_requested(os.environ) or not (having := setup.list_machines_with_gpus()):
         return
     if not devices.find_gpus():
         print_message(

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from statistics import median
+
 from hf_decentral.plugin.report.fastest import WORTHWHILE
 from hf_decentral.plugin.report.gain import (
     LATE_STREAM_ADVICE,
@@ -11,6 +13,7 @@ from hf_decentral.plugin.report.gain import (
 )
 from hf_decentral.plugin.report.summary import RunSummary
 from hf_decentral.sync.handlers.job_clock import JobTimes
+from hf_decentral.utils.log import format_seconds
 
 _ONE_COMPUTER_NOTE = (
     "no speedup is estimated, because all machines have the same host name and no link slows them; "
@@ -56,6 +59,23 @@ def advise_on_method(summary: RunSummary, times: JobTimes) -> str:
         for_link = max(for_link, transfer - slowest)
     busy = slowest - to_one_step * times.spent["exchange"]
     return summary.offer.describe_gain(busy, (slowest + for_link) * summary.step_ratio)
+
+
+def advise_on_overlap(summary: RunSummary, bytes_per_step: float) -> str:
+    """Return a warning if the steps seem to wait for gossip's exchange before they begin to compute.
+
+    A forward pass takes about half as long as its backward pass, so one that takes longer has waited.
+    """
+    if not summary.first_passes or summary.link is None:
+        return ""
+    before_backward, backward = map(median, zip(*summary.first_passes, strict=True))
+    transfer = 8 * bytes_per_step / summary.link.bits_per_second
+    if transfer < backward / 2 or before_backward < max(backward, transfer):
+        return ""
+    return (
+        f"the exchange takes about {format_seconds(transfer)}, and seems to end before a step computes. "
+        "If the script calls torch.cuda.synchronize(), call torch.cuda.current_stream().synchronize() instead"
+    )
 
 
 def list_wait_causes(summary: RunSummary, steps: int, has_faster_method: bool) -> list[tuple[float, str]]:

@@ -47,6 +47,8 @@ def describe_choice(
     """
     machines = state.machines.num_hosts
     opening = f"{PREFIX} 1 machine" if machines == 1 else f"{PREFIX} {machines} machines"
+    if state.devices:
+        opening += f" ({state.devices})"
     if state.link is not None:
         bandwidth = format_with_unit(_round(state.link.bits_per_second), "bit/s")
         opening += f", at least {bandwidth}" if state.link.is_lower_bound else f", {bandwidth}"

@@ -5,7 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from hf_decentral.plugin.report import stock
-from hf_decentral.plugin.report.advice import advise_on_method, advise_on_small_gain, list_wait_causes
+from hf_decentral.plugin.report.advice import (
+    advise_on_method,
+    advise_on_overlap,
+    advise_on_small_gain,
+    list_wait_causes,
+)
 from hf_decentral.plugin.report.fastest import NOTICEABLE
 from hf_decentral.plugin.report.figures import (
     estimate_stock_steps,
@@ -79,6 +84,8 @@ def format_report(summary: RunSummary, metrics: Mapping[str, float]) -> str:
         "data": "; ".join(summary.differences.get("data", ())),
         "settings": "; ".join(summary.differences.get("arguments", ())),
         "faults": _describe_host_failures(summary.faults),
+        "device": summary.devices,
+        "overlap": advise_on_overlap(summary, metrics.get("bytes_per_step", 0.0)),
         "advice": advice,
         "faster": faster,
     }

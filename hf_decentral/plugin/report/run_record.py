@@ -313,7 +313,10 @@ class RunRecord:
             weight_itemsize=self._weight_itemsize,
             recent_steps=list(tally.clock.recent) if tally.clock else [],
             compares_with_stock=self.has_stock_job,
+            devices=state.devices,
         )
+        if tally.clock and self._gossips_through_nccl():
+            summary = replace(summary, first_passes=list(tally.clock.first_passes))
         if self._are_machines_on_one_computer():
             summary = replace(summary, is_one_computer=True, compares_with_stock=True)
         if self.format_bits is not None and self.knows_ratios_of_formats():
@@ -324,6 +327,13 @@ class RunRecord:
             # A longer period or a shorter run than the choice has expected needs more steps.
             summary = replace(summary, step_ratio=max(summary.step_ratio, state.choice.step_ratio))
         return self._add_batch_shares_to_summary(summary)
+
+    def _gossips_through_nccl(self) -> bool:
+        handler = self._handler()
+        handles = [] if handler is None else handler.handles
+        return any(
+            handle.stream is None and getattr(handle.transport, "uses_nccl", False) for handle in handles
+        )
 
     def _summarize_totals_of_all_ranks(self, stage: str) -> RunSummary:
         """Return a summary with the totals of all processes that have published theirs."""

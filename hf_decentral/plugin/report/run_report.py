@@ -112,6 +112,7 @@ class RunReport:
             line = self._describe_run(
                 len(self._state.nodes) or workers, len(machines.places), hosts, sharding
             )
+            line = join_lines(line, f"Device: {self._state.devices}.")
             optimizer = f"Optimizer: {self.optimizer}." if self.optimizer else ""
             bits = ""
             with log_errors_as_warnings():
@@ -366,7 +367,7 @@ class RunReport:
         choice = self._state.choice
         if choice is not None and is_stock_job(choice, self._is_sharded):
             return ""
-        line = describe_saving(summary, choice, self._model_bytes)
+        line = f"{describe_saving(summary, choice, self._model_bytes)} Device: {summary.devices}."
         self._model_bytes = 0  # a further training has no new start
         self._details += [report, line]
         # The folder is not created, since the script may still do that, and expect it to be absent.

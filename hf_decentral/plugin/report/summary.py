@@ -55,6 +55,8 @@ class RunSummary:
         recent_steps: the times of the last steps.
         is_one_computer: whether the machines are only launchers on one computer, without an emulated link.
         reads: the reporting process's wait for the workers' mean, after each step at which it read the model.
+        devices: the kinds of device that have trained, such as "NVIDIA H200".
+        first_passes: those of ``JobClock``, if NCCL sends plain gossip during them.
     """
 
     unit: str
@@ -92,6 +94,8 @@ class RunSummary:
     recent_steps: Sequence[JobTimes] = ()
     is_one_computer: bool = False
     reads: Sequence[float] = ()
+    devices: str = ""
+    first_passes: Sequence[tuple[float, float]] = ()
 
     @property
     def baselines(self) -> Baselines:

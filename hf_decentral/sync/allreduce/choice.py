@@ -37,10 +37,10 @@ from hf_decentral.sync.codecs.gradients import formats
 from hf_decentral.sync.codecs.gradients.adapters import find_adapter_rank
 from hf_decentral.sync.codecs.gradients.tiles import Shapes, compute_bits_per_element
 from hf_decentral.sync.transport.collectives import CollectiveKind, Steps, UncountedRequest, WorkerPosition
-from hf_decentral.sync.transport.layout import get_staged_backend
 from hf_decentral.sync.transport.link_test import measure_link_bandwidth
 from hf_decentral.sync.transport.pinned import MEMORY_MARGIN, has_free_host_memory, read_spare_gpu_bytes
 from hf_decentral.sync.transport.processes import compute_ring_traffic_factor
+from hf_decentral.sync.transport.routes import get_staged_backend
 from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.utils.log import PREFIX, format_seconds, format_with_unit, print_status
 

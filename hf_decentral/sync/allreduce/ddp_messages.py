@@ -22,10 +22,10 @@ from torch.nn.parallel import DistributedDataParallel
 from hf_decentral.sync.allreduce.reduction import QuantizedReducer
 from hf_decentral.sync.replicas.ddp import comm_hook
 from hf_decentral.sync.transport.collectives import CollectivePipeline, Steps, UncountedRequest
-from hf_decentral.sync.transport.layout import get_staged_backend
 from hf_decentral.sync.transport.link import tags
 from hf_decentral.sync.transport.link.channel import Channel
 from hf_decentral.sync.transport.link.core import Link, find_gloo_backend
+from hf_decentral.sync.transport.routes import get_staged_backend
 from hf_decentral.sync.transport.staged import ProcessGroup, make_completed_work
 
 _SMALL_BYTES = 1 << 16  # up to which latency matters more than a copy for each worker

@@ -276,8 +276,9 @@ class BucketExchange(WeightExchange):
             exchange = plan.method(bucket.flat_copy, round, state)
 
         # After a stop signal the run may exit before it needs this round, so sending is postponed. A resumed
-        # run sends the round itself.
-        is_stopping = stopping.probe is not None and stopping.probe()
+        # run sends the round itself. Not under NCCL: a neighbour that knows of no signal yet would be left
+        # with a waiting kernel, and could load no other.
+        is_stopping = stopping.is_stop_requested() and not self._is_sent_by_nccl(bucket)
         is_postponed = self._can_postpone_or_drop and (is_stopping or self._gossip.postponed is not None)
         bucket.transfer = BucketTransfer(
             exchange, bucket.flat_copy, self._transport, step, index, plan.method.background, is_postponed
@@ -287,6 +288,12 @@ class BucketExchange(WeightExchange):
         if plan.method.scales:
             # The averaging method has scaled the flat copy before sending it, and the parameters must follow.
             bucket.copy_to_params(bucket.flat_copy)
+
+    def _is_sent_by_nccl(self, bucket: Bucket) -> bool:
+        transport = self._transport
+        return (
+            bucket.device.type == "cuda" and isinstance(transport, ProcessTransport) and transport.uses_nccl
+        )
 
     # ---- messages in flight ----
 

@@ -68,6 +68,7 @@ class JobClock:
     Attributes:
         recent: the last steps since the run has chosen how to synchronize, without what is outside steps.
         latest: the last step, even if it warmed up or chose.
+        first_passes: for recent sampled steps, the seconds before their first backward pass, and in it.
     """
 
     def __init__(self, began: float, device: torch.device, read_waits: Callable[[], Sequence[float]]) -> None:
@@ -85,6 +86,7 @@ class JobClock:
         self._slowed_seconds = 0.0  # by which the exchange prolongs a step's passes
         self.steps = 0
         self.latest = self._step
+        self.first_passes: deque[tuple[float, float]] = deque(maxlen=_RECENT_STEPS)
         self.recent: deque[JobTimes] = deque(maxlen=_RECENT_STEPS)
 
     @property
@@ -152,6 +154,7 @@ class JobClock:
         elif self.steps and self._is_sampling:
             measured, undisturbed = estimate_pass_seconds(self._laps, sizes)
             self._passes.append(undisturbed / share)
+            self._record_first_pass()
             if self._passes[-1] <= _PAUSE * median(self._passes):
                 self._unit_seconds = self._passes[-1]
                 self._slowed_seconds = measured - undisturbed
@@ -172,6 +175,14 @@ class JobClock:
         self._laps = []
         self.steps += 1
         self.end_lap("optimizer")  # a sampled step begins with an idle GPU
+
+    def _record_first_pass(self) -> None:
+        before = 0.0
+        for lap in self._laps:
+            if lap.part.endswith("backward"):
+                self.first_passes.append((before, lap.seconds))
+                return
+            before += lap.seconds
 
     def read_job_times(self) -> JobTimes:
         """Return the times of the whole job until now."""

@@ -119,6 +119,7 @@ class RunState:
     """The facts of a run, as ``handler.state``. It keeps no model alive, and the report only reads it.
 
     Attributes:
+        devices: the kinds of device that train, for messages, such as "NVIDIA H200".
         nodes: the ranks of each node, if DDP makes each one a worker; else empty.
         has_other_launches: whether other hosts may join, each as a launch of its own.
         link: the bandwidth between hosts in the slower direction; None on one host.
@@ -142,6 +143,7 @@ class RunState:
     """
 
     machines: Machines = Machines()
+    devices: str = ""
     nodes: tuple[tuple[int, ...], ...] = ()
     has_other_launches: bool = False
     link: LinkBandwidth | None = None

@@ -7,6 +7,7 @@ import threading
 import weakref
 from collections.abc import Callable
 from concurrent.futures import Future
+from contextlib import AbstractContextManager
 from functools import cache
 from itertools import cycle
 from queue import SimpleQueue
@@ -19,6 +20,11 @@ _Jobs = SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None]
 _CLOSE_SECONDS = 1.0
 # Side streams that wait in get_future(). With two, a hook prepares a bucket while the last one is in flight.
 _future_lanes = cycle((-6, -7))
+_COPY_LANE = -1
+_IDLE_LANE = -2
+# torch deals out 32 streams of each priority in rotation, so a "new" one may be NCCL's. NCCL takes priority 0
+# or the highest, and FSDP2 takes -1.
+_STREAM_PRIORITY = -2
 
 
 class BackgroundThread:
@@ -125,7 +131,7 @@ def run_in_this_thread[T](work: Callable[[], T]) -> Callable[..., T]:
 
 @cache
 def _get_stream(device: int, lane: int | None) -> torch.cuda.Stream:
-    return torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
+    return torch.cuda.Stream(device, _STREAM_PRIORITY)  # type: ignore[no-untyped-call]
 
 
 def get_side_stream(device: torch.device, lane: int = 0) -> torch.cuda.Stream:
@@ -135,7 +141,15 @@ def get_side_stream(device: torch.device, lane: int = 0) -> torch.cuda.Stream:
 
 def get_copy_stream(device: torch.device) -> torch.cuda.Stream:
     """Return the CUDA side stream that only copies what gloo has received to the GPU."""
-    return _get_stream(device.index or 0, -1)
+    return _get_stream(device.index or 0, _COPY_LANE)
+
+
+def use_idle_stream(device: torch.device) -> AbstractContextManager[object]:
+    """Return a context whose work does not queue behind NCCL, which may be waiting for a lost or busy worker.
+
+    CUDA loads a kernel at its first launch, and that waits for NCCL too. So launch only known kernels here.
+    """
+    return torch.cuda.stream(_get_stream(device.index or 0, _IDLE_LANE))
 
 
 def is_on_gossip_stream() -> bool:

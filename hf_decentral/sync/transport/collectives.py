@@ -30,16 +30,13 @@ from hf_decentral.sync.transport.background import (
     run_on_side_stream,
 )
 from hf_decentral.sync.transport.exchange import DeadlineWaiter, Waiter
-from hf_decentral.sync.transport.layout import (
-    ShardLayout,
-    create_groups_and_get_own,
-    destroy_group,
-    get_staged_backend,
-)
+from hf_decentral.sync.transport.groups import choose_staged_backend
+from hf_decentral.sync.transport.layout import ShardLayout, create_groups_and_get_own, destroy_group
 from hf_decentral.sync.transport.link.channel import Channel
 from hf_decentral.sync.transport.link.core import Link
 from hf_decentral.sync.transport.link.tags import get_first_channel_tag
 from hf_decentral.sync.transport.lost import WorkerStatusStore
+from hf_decentral.sync.transport.routes import get_staged_backend
 from hf_decentral.sync.transport.stopwatch import wait_wrappers
 from hf_decentral.topology.base import Hosts, group_by_host
 from hf_decentral.utils.launched import read_launch_info
@@ -159,7 +156,7 @@ class CollectivePipeline:
         machines = group_by_host(workers, hosts)
         if len(set(map(len, machines))) > 1:
             machines = group_by_host(workers, None)
-        staged = get_staged_backend()  # for all hops that a thread starts, which must not call NCCL
+        staged = choose_staged_backend()  # for all hops that a thread starts, which must not call NCCL
         connect = partial(layout.new_group, list(zip(*machines, strict=True)), timeout, staged)
         groups = {CollectiveKind.GATHER: connect()}
         # Two hosts only gather, and each group takes about seven round trips to connect.

@@ -23,12 +23,12 @@ from hf_decentral.sync.transport.layout import (
     create_group,
     create_groups_and_get_own,
     destroy_group,
-    get_staged_backend,
 )
 from hf_decentral.sync.transport.link.channel import Channel
 from hf_decentral.sync.transport.link.core import Link
 from hf_decentral.sync.transport.lost import summarize_distributed_error
 from hf_decentral.sync.transport.messages import gather
+from hf_decentral.sync.transport.routes import choose_route, get_staged_backend
 from hf_decentral.sync.transport.tunnel import is_tunnelled
 from hf_decentral.utils import network
 
@@ -91,7 +91,7 @@ class TransportGroups:
             averages_weights: whether blocking collectives send full weights. If not, gloo is fast enough for
                 their few GPU tensors.
         """
-        backend = get_staged_backend() or get_backend_string_with_gloo()
+        backend = choose_staged_backend() or get_backend_string_with_gloo()
         all_workers = range(len(layout.ranks_by_worker))
         config = backend or dist.get_backend_config()
         is_sharded = len(layout.ranks) > 1 or bool(layout.spare)
@@ -120,6 +120,12 @@ class TransportGroups:
         return cls(
             layout, gossip_group, calls, shards, new_group, shared, Channel(link) if link else None, relay
         )
+
+
+def choose_staged_backend() -> str | None:
+    """Return the backend of staged groups if those must connect the machines, else None. Collective."""
+    choose_route(lambda: "gloo" in (get_backend_string_with_gloo() or dist.get_backend_config()))
+    return get_staged_backend()
 
 
 def get_backend_string_with_gloo() -> str | None:
@@ -200,7 +206,8 @@ def create_and_track_process_groups[T](create_groups: Callable[[], T], owner: ob
 def create_ring_group(model: DistributedDataParallel, comm_timeout: float) -> Any:
     """Return a group of all workers that, unlike the default one, has ``comm_timeout``. Collective."""
     timeout = timedelta(seconds=comm_timeout)
-    create = partial(create_groups_and_get_own, [range(dist.get_world_size())], timeout, get_staged_backend())
+    backend = choose_staged_backend()
+    create = partial(create_groups_and_get_own, [range(dist.get_world_size())], timeout, backend)
     group = create_and_track_process_groups(create, owner=model)
     # A first call makes NCCL allocate its buffers now, rather than during the backward pass.
     if model.device_type == "cuda":

@@ -21,7 +21,6 @@ if TYPE_CHECKING:
 
 
 logger = logging.getLogger(__name__)
-STAGED_BACKEND = "staged_gloo"
 
 
 @dataclass(frozen=True)
@@ -145,11 +144,6 @@ def create_groups_and_get_own(
         # dist.barrier() could choose the GPU, and so create an NCCL communicator.
         dist.all_reduce(torch.zeros(1, dtype=torch.int32, device="cpu"), group=own_group)
     return own_group
-
-
-def get_staged_backend() -> str | None:
-    """Return the backend of staged groups (see staged.py) if the default group is one, else None."""
-    return STAGED_BACKEND if STAGED_BACKEND in dist.get_backend_config() else None
 
 
 def destroy_group(group: Any) -> None:

@@ -5,13 +5,15 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from statistics import median
-from typing import NamedTuple
+from typing import Any, NamedTuple, cast
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from hf_decentral.sync.transport.processes import compute_ring_traffic_factor
+from hf_decentral.sync.transport.groups import choose_staged_backend
+from hf_decentral.sync.transport.processes import compute_ring_traffic_factor, get_backend
+from hf_decentral.sync.transport.routes import get_distant_gloo_group
 from hf_decentral.utils.launched import read_launch_info
 
 _FIRST_BYTES = 2**13
@@ -38,9 +40,27 @@ class LinkBandwidth(NamedTuple):
 
 
 def ring_all_reduce_mean_(values: Tensor) -> None:
-    """Replace a tensor by its mean over all processes. Collective."""
-    dist.all_reduce(values, async_op=True).wait()  # torch's ring at any size; see small_collectives.py
-    values.div_(dist.get_world_size())
+    """Replace a flat tensor by its mean over all processes, on the route that training takes. Collective.
+
+    The calls are asynchronous, so that ``small_collectives.py`` leaves them to torch's ring at any size.
+    """
+    processes = dist.get_world_size()
+    choose_staged_backend()
+    gloo_group = get_distant_gloo_group()
+    if gloo_group is not None:
+        on_host = values.cpu()
+        dist.all_reduce(on_host, group=gloo_group, async_op=True).wait()
+        values.copy_(on_host)
+    elif get_backend(values.device) == "nccl":
+        # NCCL's All-Reduce may take a tree, which sends half as much between two nodes. Its halves do not.
+        padded = torch.nn.functional.pad(values, (0, -len(values) % processes))
+        shard = padded.new_empty(len(padded) // processes)
+        cast(Any, dist.reduce_scatter_tensor(shard, padded, async_op=True)).wait()
+        cast(Any, dist.all_gather_into_tensor(padded, shard, async_op=True)).wait()
+        values.copy_(padded[: len(values)])
+    else:
+        dist.all_reduce(values, async_op=True).wait()
+    values.div_(processes)
 
 
 def measure_link_bandwidth(

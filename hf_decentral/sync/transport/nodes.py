@@ -13,8 +13,9 @@ from torch import Tensor
 
 from hf_decentral.sync.transport import messages
 from hf_decentral.sync.transport.groups import create_and_track_process_groups, get_backend_string_with_gloo
-from hf_decentral.sync.transport.layout import create_groups_and_get_own, destroy_group, get_staged_backend
+from hf_decentral.sync.transport.layout import create_groups_and_get_own, destroy_group
 from hf_decentral.sync.transport.places import assign_host_numbers, get_hostname_and_node_rank
+from hf_decentral.sync.transport.routes import get_staged_backend
 from hf_decentral.topology.base import Hosts
 
 NodeRanks = tuple[tuple[int, ...], ...]
@@ -33,7 +34,7 @@ def find_nodes(hosts: Hosts = None) -> NodeRanks:
 def get_backend_inside_node() -> str | None:
     """Return the backend for a group inside a node, or None for the default one. Collective.
 
-    GPUs use NCCL there, even if the messages between the nodes are staged for ssh.
+    GPUs use NCCL there, even if the messages between the nodes are staged.
     """
     return "cpu:gloo,cuda:nccl" if get_staged_backend() else get_backend_string_with_gloo()
 

@@ -48,6 +48,7 @@ if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
 
 _CPU_BACKEND = "gloo"
+_CONNECTING_BUCKET = -1  # so that no real bucket shares its receive buffers
 _transport_numbers = count()
 
 
@@ -113,6 +114,7 @@ class ProcessTransport:
         sent_to: the gossip bytes sent to each worker; they add up to ``sent_bytes``.
         averaged_to: the bytes that :meth:`average_` sent to each worker; not included in ``sent_bytes``.
         name: equal on the processes that share this transport's groups, and on no others.
+        uses_nccl: whether NCCL sends the GPU tensors of rounds; False until their group is connected.
         collectives: the number of gathers and averages that this process has entered.
 
     Raises:
@@ -142,9 +144,7 @@ class ProcessTransport:
         self._shard_assignments: dict[str, ShardAssignment] = {}
         # prepare() caches whom this worker sends to and receives from in each round, by the round's hash.
         self._peers_by_round: dict[str, _RoundPeers] = {}
-        self._uses_nccl = (
-            torch.cuda.is_available() and get_backend(torch.device("cuda"), groups.rounds) == "nccl"
-        )
+        self.uses_nccl = False
         # A Link sends point-to-point messages over gloo, so a process group with only NCCL has none.
         self._link: Link | None = None
         if groups.rounds is not None:
@@ -194,7 +194,8 @@ class ProcessTransport:
         self._owned_groups = replace(self._process_groups, rounds=group)
         self._groups[tuple(range(self.workers))] = group
         self._link = Link.open(group)
-        if self._uses_nccl:
+        self.uses_nccl = torch.cuda.is_available() and get_backend(torch.device("cuda"), group) == "nccl"
+        if self.uses_nccl:
             # NCCL connects a group in its first call, which could hang if only some pairs took part.
             joined = torch.zeros(1, device=torch.device("cuda", torch.cuda.current_device()))
             dist.all_reduce(joined, group=group)
@@ -220,12 +221,28 @@ class ProcessTransport:
             if worker in assignments:
                 self._shard_assignments[fingerprint] = assignments[worker]
 
-        for round in topology.rounds():
+        rounds = {round.fingerprint: round for round in topology.rounds()}
+        new_rounds = [round for key, round in rounds.items() if key not in self._peers_by_round]
+        for round in new_rounds:
             self._peers_by_round[round.fingerprint] = self._find_round_peers(round)
             for group in round.groups or ():
                 is_new = len(group) > 2 and group not in self._groups
                 if is_new and group[0] not in sharded_rounds.get(round.fingerprint, ()):
                     self._groups[group] = self._process_groups.new_group(group)
+        if self.uses_nccl:
+            self._connect_neighbours(new_rounds)
+
+    def _connect_neighbours(self, rounds: Sequence[Round]) -> None:
+        """Send a small message in each round. NCCL connects a pair at its first one, which blocks the host,
+        and takes memory that training may have filled by then.
+        """
+        sent_bytes = self.sent_bytes
+        sent_to = list(self.sent_to)
+        payload = torch.zeros(1, self.workers, device=torch.device("cuda", torch.cuda.current_device()))
+        for round in rounds:
+            self.start(Send(round, payload), step=0, bucket=_CONNECTING_BUCKET).wait_for_transfer()
+        self.sent_bytes = sent_bytes
+        self.sent_to = sent_to
 
     def _find_round_peers(self, round: Round) -> _RoundPeers:
         worker = self.local[0]
@@ -418,7 +435,7 @@ class ProcessTransport:
             )
 
         with self._waiter.translate_errors(peers, step):
-            if self._link is None or (on_gpu and self._uses_nccl):
+            if self._link is None or (on_gpu and self.uses_nccl):
                 ops = [dist.P2POp(call, tensor, group=group, group_peer=peer) for call, tensor, peer in calls]
                 return [(peers, work) for work in dist.batch_isend_irecv(ops)]
             link_methods = {dist.irecv: self._link.receive, dist.isend: self._link.send}
@@ -426,7 +443,7 @@ class ProcessTransport:
 
     def _wait_for_work(self, waits: Waits, step: int, like: Tensor) -> None:
         if like.is_cuda:
-            self._run_and_time_cuda_stream_wait(partial(self._waiter.wait, waits, step, nccl=self._uses_nccl))
+            self._run_and_time_cuda_stream_wait(partial(self._waiter.wait, waits, step, nccl=self.uses_nccl))
         else:
             self._waiter.wait(waits, step)
 
@@ -451,7 +468,7 @@ class ProcessTransport:
         """Start ``work`` in the background, and return a function that waits for its result. It runs on a
         CUDA side stream if NCCL sends tensors on the device of ``like``, and otherwise on a thread.
         """
-        if self._uses_nccl and (like is None or like.is_cuda):
+        if self.uses_nccl and (like is None or like.is_cuda):
             return partial(self._run_and_time_cuda_stream_wait, run_on_side_stream(work))
         job = self._background.submit_for(like, work)
         wait = partial(self._waiter.wait_for_background_job, job, self._list_other_workers())

@@ -1,8 +1,8 @@
 """A process group that sends CUDA tensors over gloo, staged in pinned memory.
 
-It replaces NCCL where that cannot connect, as through ssh's forwards. Gloo's own CUDA support lacks send and
-recv, and does not know which ranks share a machine. The group calls no NCCL, not even inside a machine:
-background threads would launch its kernels in different orders on different GPUs, which can deadlock.
+It replaces NCCL through ssh and between distant machines; see ``routes.py``. Gloo's own CUDA support lacks
+send and recv, and does not know which ranks share a machine. The group calls no NCCL, not even inside a
+machine: background threads would launch its kernels in different orders on different GPUs, and could hang.
 """
 
 from __future__ import annotations

@@ -20,8 +20,9 @@ import psutil
 from packaging.version import Version
 
 from hf_decentral import __version__
-from hf_decentral.errors import DecentralizedError
+from hf_decentral.errors import DecentralizedError, LaunchError
 from hf_decentral.tools.bench.launch import reserve_port
+from hf_decentral.utils.gpus import check_gpus_are_usable
 
 Status = Literal["ok", "warn", "fail"]
 TESTED_VERSIONS = {
@@ -70,9 +71,15 @@ def check_torch_build(environment: Mapping[str, str]) -> Iterator[CheckResult]:
     yield _check_version("torch", str(torch.__version__))
     device = torch.accelerator.current_accelerator() if torch.accelerator.is_available() else None
     count = torch.accelerator.device_count()
-    yield _make_check_result(
-        "devices", f"{count} x {device.type}" if device else f"no accelerator, {os.cpu_count()} CPUs"
-    )
+    try:
+        check_gpus_are_usable()
+    except LaunchError as error:
+        found, _, fix = map(str.strip, str(error).splitlines())
+        yield _make_check_result("devices", found, fix)
+    else:
+        yield _make_check_result(
+            "devices", f"{count} x {device.type}" if device else f"no accelerator, {os.cpu_count()} CPUs"
+        )
     if not dist.is_available():
         yield _make_check_result(
             "backends", "torch was built without torch.distributed", "install another torch build"

@@ -29,6 +29,7 @@ from hf_decentral.tools.bench.launch import start_worker
 RUN_MARK = "Starting the run "  # in a worker's log
 _USER_SETTINGS = ("DECENTRAL_", "HF_DECENTRAL_", "ACCELERATE_")
 _LAST_LINES = 20
+_THREAD = re.compile(r"[Tt]hread 0x.*most recent call first")
 _POLL_SECONDS = 0.05
 _PEER_SECONDS = 2.0  # for which a failed node's peers may print their own errors
 _CORES_PER_JOB = 3
@@ -157,8 +158,8 @@ def _read_end(log: Path) -> list[str]:
     """Return the last lines of a log, after the last run's earlier messages, which may name the cause."""
     text = log.read_text("utf-8", "replace").rpartition(RUN_MARK)[2]
     lines = re.sub(r"\[rank\d\]: ?", "", text).splitlines()  # torch's prefix would hide the indentation
-    if "Fatal Python error" in text:  # the innermost calls come first, and the main thread last
-        main_thread = max(index for index, line in enumerate(lines) if "most recent call first" in line)
+    if _THREAD.search(text):  # the innermost calls come first, and the main thread last
+        main_thread = max(index for index, line in enumerate(lines) if _THREAD.search(line))
         lines = lines[: main_thread + _LAST_LINES]
     messages = [line for line in lines[:-_LAST_LINES] if line and not line.startswith((" ", "frame #"))]
     return messages[-_LAST_LINES:] + lines[-_LAST_LINES:]

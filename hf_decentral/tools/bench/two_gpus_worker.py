@@ -99,8 +99,8 @@ def _build_trainer(run: Run, model: Any) -> Any:
         "max_steps": _STEPS,
         "per_device_train_batch_size": _BATCH_SIZE,
         "learning_rate": 3e-4,
-        "save_strategy": "steps" if run.event == "killed" else "no",
-        "save_steps": _SAVED_STEP,
+        "save_strategy": "steps" if run.event in STOPS else "no",
+        "save_steps": _SAVED_STEP if run.event == "killed" else _STEPS,  # Ctrl-C must save by itself
         "ddp_find_unused_parameters": False,
         "disable_tqdm": True,
         "report_to": "none",

@@ -217,6 +217,7 @@ class PretrainingLog:
             averaging=plugin.averaging,
             optim=self._settings.optim,
             workers=plugin.workers * self._count_live_hosts(),
+            device=plugin.handler.state.devices,
             steps=self.run.step,
             step_seconds=self.meter.step_seconds or summary.get("seconds", 0) / self.run.step,
             parameters=parameters,

@@ -27,6 +27,7 @@ from hf_decentral.tools.experiments.revisions import REVISIONS, pin_datasets
 from hf_decentral.tools.experiments.slurm import SBATCH_FILE, SlurmTrainer, Submission, go_offline_without_hub
 from hf_decentral.tools.text.metrics import get_meteor_unavailable_warning
 from hf_decentral.utils import files
+from hf_decentral.utils.gpus import check_gpus_are_usable
 
 COMMANDS = "commands.sh"
 PREPARATION_LOG = "preparation.txt"
@@ -285,6 +286,7 @@ class ExperimentRunner:
         if link == "none":
             import torch
 
+            check_gpus_are_usable()
             gpus = torch.cuda.device_count()
             if 0 < gpus < workers:
                 self._print(

@@ -33,6 +33,7 @@ def summarize_training(
         "averaging": plugin.averaging,
         "optim": str(getattr(args.optim, "value", args.optim)),
         "workers": plugin.workers,
+        "device": plugin.handler.state.devices,
         "steps": steps,
         "tokens": tokens,
         "step_seconds": meter.step_seconds or totals["seconds"] / max(1, steps),

@@ -19,6 +19,7 @@ from typing import Any
 
 import torch
 
+from hf_decentral.sync.transport.background import use_idle_stream
 from hf_decentral.sync.transport.nodes import Node
 from hf_decentral.utils.memory_file import HAS_MEMORY_FILES, create_memory_file
 
@@ -54,7 +55,7 @@ class _Writer(threading.Thread):
         event, device = self.computed
         torch.cuda.set_device(device)
         event.synchronize()
-        return torch.cuda.stream(torch.cuda.Stream(device))  # type: ignore[no-untyped-call]
+        return use_idle_stream(device)
 
     def finish(self) -> None:
         """Leave the value for the processes that are still running, unless the script has failed."""

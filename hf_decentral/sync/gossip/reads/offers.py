@@ -15,6 +15,7 @@ from hf_decentral.sync.gossip.reads.rounds import ReadRounds
 from hf_decentral.sync.gossip.reads.weights import Weights, map_checksums
 from hf_decentral.sync.gossip.stream.catch_up import StreamCopy
 from hf_decentral.sync.transport import ProcessTransport
+from hf_decentral.sync.transport.background import use_idle_stream
 from hf_decentral.sync.transport.spare import SpareTransport
 
 if TYPE_CHECKING:
@@ -73,7 +74,7 @@ def _copy(
     tensors = weights.tensors
     gpu = next((tensor.device for tensor in tensors.values() if tensor.is_cuda), None)
     # The training's own CUDA stream may be waiting for the reader.
-    with nullcontext() if gpu is None else torch.cuda.stream(torch.cuda.Stream(gpu)):  # type: ignore[no-untyped-call]
+    with nullcontext() if gpu is None else use_idle_stream(gpu):
         if is_between_steps:
             weights.notice_writes()
         edition = weights.edition

@@ -29,10 +29,11 @@ from hf_decentral.sync.gossip.reads.means import Connections, Note, compute_mean
 from hf_decentral.sync.replicas.backward import add_backward_listener
 from hf_decentral.sync.transport import ProcessTransport, interception
 from hf_decentral.sync.transport.groups import TransportGroups, get_backend_string_with_gloo, remove_nccl
-from hf_decentral.sync.transport.layout import ShardLayout, create_groups_and_get_own, get_staged_backend
+from hf_decentral.sync.transport.layout import ShardLayout, create_groups_and_get_own
 from hf_decentral.sync.transport.link import tags
 from hf_decentral.sync.transport.link.core import Link
 from hf_decentral.sync.transport.nodes import NodeRanks
+from hf_decentral.sync.transport.routes import get_staged_backend
 
 POLL_SECONDS = 0.002
 _HEARTBEAT_SECONDS = 0.5  # between the rounds with which an ended process asks whether it is still needed

@@ -171,7 +171,12 @@ class Weights:
             self.notice_writes()
             known = set(self.tensors.values())
             self.tensors = _list_named_tensors(models)
-            self._add_written(set(self.tensors.values()) - known)
+            new = set(self.tensors.values()) - known
+            self._add_written(new)
+            if any(tensor.is_cuda for tensor in new):
+                # The thread that answers reads cannot load these kernels while NCCL waits for the reader.
+                self.detector.find_written()
+                map_checksums(new)
 
     def notice_writes(self) -> None:
         """Begin a new edition if the script has written weights."""

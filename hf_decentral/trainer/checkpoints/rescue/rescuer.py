@@ -43,6 +43,7 @@ from hf_decentral.sync.codecs.gradients.formats import PLAIN
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.replicas.machines import get_machine
 from hf_decentral.sync.replicas.parameters import all_finite, get_params, to_local
+from hf_decentral.sync.transport.background import use_idle_stream
 from hf_decentral.sync.transport.lost import is_connection_error
 from hf_decentral.trainer.checkpoints.read.train_calls import TrainCall
 from hf_decentral.trainer.checkpoints.rescue import fsdp_shards
@@ -198,6 +199,10 @@ class LastStepRescuer:
             self._sample_weights()
             if self._is_sharded:  # during a pass, the model holds gathered weights in their place
                 self._shards = fsdp_shards.list_weights(self._trainer)
+            if self._device.type == "cuda" and not self._stepped_at:
+                # A rescue cannot load its kernels while NCCL waits for the lost worker.
+                self._has_finite_shards()
+                self._sample.matches(self._trainer)
             self._is_updating = False
             self._has_unsaved_step = True
             self._stepped_at = time.monotonic()
@@ -305,7 +310,7 @@ class LastStepRescuer:
         if self._updated is None:
             return nullcontext()
         self._updated.synchronize()
-        return torch.cuda.stream(torch.cuda.Stream(self._device))
+        return use_idle_stream(self._device)
 
     @contextmanager
     def _use_local_replica(self) -> Iterator[None]:
@@ -315,6 +320,9 @@ class LastStepRescuer:
                 stack.enter_context(handle.use_local_weights_for_rescue_save())
             self._follow_catch_up()
             yield
+
+    def _has_finite_shards(self) -> bool:
+        return all_finite([to_local(p) for p in get_params(self._trainer.optimizer) if p.requires_grad])
 
     def _save_step(self, rank: int) -> None:
         trainer = self._trainer
@@ -326,8 +334,7 @@ class LastStepRescuer:
             return
         if len(self._pids) > 1:
             self._folder.request.touch()  # the others may be waiting for this process in a collective
-            params = get_params(trainer.optimizer)
-            is_finite = all_finite([to_local(p) for p in params if p.requires_grad])
+            is_finite = self._has_finite_shards()
         else:
             is_finite = has_finite_weights(trainer.plugin)
         if not is_finite:

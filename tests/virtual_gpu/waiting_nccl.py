@@ -1,0 +1,98 @@
+"""Check on virtual GPUs what must work while NCCL's kernel waits, and what must not wait for it."""
+
+import os
+import sys
+import time
+from pathlib import Path
+from unittest.mock import patch
+
+import torch
+import torch.distributed as dist
+from transformers import TrainerCallback
+
+from hf_decentral import decentralize, gossip
+from hf_decentral.job.checkpoint.rescue import RescueFolder
+from hf_decentral.sync.gossip import stopping
+from hf_decentral.sync.transport.link_test import ring_all_reduce_mean_
+from hf_decentral.utils.launched import FOLDER_VARIABLE
+from tests.virtual_gpu import events
+from tests.virtual_gpu.libraries import connect, open_trainer
+
+RANK = int(os.environ["RANK"])
+
+
+class ReadsAlone(TrainerCallback):
+    def on_step_end(self, args, state, control, model, **kwargs):
+        if RANK == 0:
+            model.state_dict()
+
+
+class AsksForRescue(TrainerCallback):
+    def on_step_end(self, args, state, control, **kwargs):
+        if state.global_step == 3:
+            folder = RescueFolder.find()
+            folder.request.touch()
+            while folder.read_statuses()[os.getpid()].is_ready:
+                time.sleep(0.05)
+            status = folder.read_statuses()[os.getpid()]
+            assert status.is_rescued, status
+
+
+def answer():
+    """The virtual GPUs print a finding if the answering threads could wait for NCCL."""
+    with open_trainer("ddp", sys.argv[3]) as (trainer, _):
+        trainer.add_callback(ReadsAlone())
+        trainer.train()
+
+
+def rescue():
+    os.environ[FOLDER_VARIABLE] = f"{sys.argv[1]}/launcher{RANK}"
+    Path(os.environ[FOLDER_VARIABLE], "rescue").mkdir(parents=True)
+    with open_trainer("ddp", sys.argv[3], save_strategy="steps") as (trainer, _):
+        trainer.add_callback(AsksForRescue())
+        trainer.train()
+
+
+def send_far():
+    """NCCL runs its calls one after the other, so each would cost a round trip."""
+    for method in ("stock", "int4", "split", "plain", "stream"):
+        with open_trainer("ddp", method, width=128, depth=4, logging_steps=100) as (trainer, log):
+            trainer.train()
+        assert events.count(log.events[-1], "nccl") <= 1, (method, log.events[-1])  # the Trainer's own
+
+
+def decentralize_weight(topology):
+    weight = torch.nn.Parameter(torch.ones(64, device="cuda"))
+    weight.grad = torch.ones_like(weight)
+    return decentralize(torch.optim.SGD([weight], lr=0.1), topology, hosts=(0, 1, 2, 3))
+
+
+def start():
+    """NCCL connects a pair at its first message, and between two nodes its All-Reduce may be a tree."""
+    with patch.object(dist, "P2POp", wraps=dist.P2POp) as message:
+        optimizer = decentralize_weight("one_peer_exponential")
+        connected = {call.kwargs["group_peer"] for call in message.call_args_list}
+        for _ in range(4):
+            optimizer.step()
+        assert (
+            connected
+            == {call.kwargs["group_peer"] for call in message.call_args_list}
+            == {0, 1, 2, 3} - {RANK}
+        )
+
+    # A kernel would wait for a worker that holds its message back after a signal.
+    stopping.set_stop_signal_callback(lambda: RANK == 1)
+    optimizer.step()
+    assert not any(transfer.is_postponed for transfer in gossip(optimizer).exchange.transfers.values())
+    stopping.set_stop_signal_callback(None)
+
+    events.steps[-1].clear()
+    values = torch.arange(7.0, device="cuda") * RANK
+    ring_all_reduce_mean_(values)
+    assert values.tolist() == [1.5 * k for k in range(7)]
+    assert not events.count(events.steps[-1], "nccl|allreduce"), events.steps[-1]
+
+
+if __name__ == "__main__":
+    connect()
+    globals()[sys.argv[2]]()
