@@ -80,6 +80,9 @@ class Settings(PretrainingFlags):
     embedding_scale: float | None = option("Multiplies --lr for the embeddings; try the worker count.")
     step_scale: float | None = option("Multiplies AccumAdam's steps, but not its weight decay; default: 1.")
     fused: bool = option("Under All-Reduce, use the fused kernel of adam or adamw.", True)
+    fused_accumadam: bool = option(
+        "Compile AccumAdam's kernel even if the run is too short to repay it.", False
+    )
 
     def __post_init__(self) -> None:
         if self.min_lr is None and self.min_lr_ratio is not None:
@@ -143,6 +146,7 @@ def build_optimizer(settings: Settings, plugin: DecentralizedPlugin, model: Any)
     """Return the optimizer that --optim names. An argument of None keeps that optimizer's default."""
     name = resolve_optimizer_name(settings.optim)
     is_fused = settings.fused and not plugin.gossips and name in ("adam", "adamw")
+    is_fused |= settings.fused_accumadam and name.startswith("accumadam")
     return plugin.optimizer(  # (*)
         model,
         name,

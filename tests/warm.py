@@ -20,6 +20,7 @@ from __future__ import annotations
 import atexit
 import builtins
 import ctypes
+import faulthandler
 import fcntl
 import gc
 import importlib.metadata
@@ -92,7 +93,7 @@ PACKAGES = (
 # Variables that are read while something is imported, but for those that change nothing that a test looks at.
 READ_BY_IMPORTS = ("PYTHON", "HF_", "TRANSFORMERS_", "DATASETS_", "TORCH_", "OMP_", "MKL_", "LD_")
 NO_MATTER = (
-    "PYTHONPATH", "PYTHONUNBUFFERED", "HF_HUB_OFFLINE", "TORCH_CPP_LOG_LEVEL",
+    "PYTHONPATH", "PYTHONUNBUFFERED", "PYTHONFAULTHANDLER", "HF_HUB_OFFLINE", "TORCH_CPP_LOG_LEVEL",
     "TORCH_NCCL_ASYNC_ERROR_HANDLING", "TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "HF_DECENTRAL_SAVE_ON_SIGNAL",
     "HF_DECENTRAL_RUNNING", "HF_DECENTRAL_BENCH", "HF_DECENTRAL_AUTORUN", "HF_DECENTRAL_MNIST",
     "HF_DECENTRAL_LAUNCH", "HF_DECENTRAL_SSH", "HF_DECENTRAL_LAUNCH_FOLDER", "HF_DECENTRAL_RESUME",
@@ -107,7 +108,7 @@ ALWAYS = "--always-fork"  # a first word that skips the comparison with a new pr
 PIDFD_OPEN = 434  # the number of Linux's system call
 FEW_GROUPS = 6
 RECENT_GROUPS = 12
-FORWARDED = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2")
+FORWARDED = ("SIGABRT", "SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2")
 
 # Imports nothing that is slow. Signals wait until there is somebody to pass them on to.
 STAND_IN = """#!{python} -IS
@@ -587,6 +588,8 @@ def _become(request: Any, files: list[int]) -> list[str]:
     if any("hf_decentral" in word for word in words):
         network.configure_socket_ifname()  # what importing the package does in a new process
     flags, words = _flags(words)
+    if os.environ.get("PYTHONFAULTHANDLER"):
+        faulthandler.enable(2)
     if "-u" in flags or os.environ.get("PYTHONUNBUFFERED"):
         sys.stdout = io.TextIOWrapper(io.FileIO(1, "w", closefd=False), write_through=True)  # type: ignore[arg-type]
     return words

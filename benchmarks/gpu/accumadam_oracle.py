@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import sys
 from itertools import product
 
@@ -30,6 +31,8 @@ def train(kind: type, horizon: str, device: str, dtype: torch.dtype) -> torch.Te
 
 
 def main() -> None:
+    logging.basicConfig(format="%(message)s")
+    logging.getLogger("hf_decentral").setLevel(logging.INFO)  # says whether the kernel runs
     for kind, horizon in product((AccumAdam, AccumAdamW), HORIZONS):
         expected = train(kind, horizon, "cpu", torch.float64)
         error = float((train(kind, horizon, "cuda", torch.float32) - expected).norm() / expected.norm())

@@ -74,9 +74,6 @@ def run_command(part: Part, hosts: NamespaceHosts, command: Command) -> Generato
         lines = [[*launch, "--machine_rank", str(node), *arguments] for node in range(command.nodes)]
     lines = [hosts.wrap_command(node, line) for node, line in enumerate(lines)]
     environments = [make_environment(hosts, node) for node in range(command.nodes)]
-    kernels = part.folder / f"{command.name}.triton"
-    if command.runs_kernel:
-        environments[0]["TRITON_CACHE_DIR"] = str(kernels)
 
     began = time.monotonic()
     with Nodes(command.name, part.folder, lines, environments) as nodes:
@@ -87,7 +84,7 @@ def run_command(part: Part, hosts: NamespaceHosts, command: Command) -> Generato
 
     output = nodes.logs[0].read_text("utf-8", "replace")
     figures = read_figures(part.folder / command.name, output) | {"seconds": time.monotonic() - began}
-    has_kernel = any(kernels.rglob("*accum*.cubin")) and "AccumAdam steps without" not in output
+    has_kernel = "AccumAdam has compiled" in output and "AccumAdam steps without" not in output
     if not re.search(command.prints, output):
         yield Result(command.name, figures, f"FAILED: it did not print {command.prints!r}", output[-2000:])
     elif command.runs_kernel and not part.is_small and not has_kernel:  # virtual GPUs have no Triton
@@ -126,13 +123,15 @@ def run_uses(part: Part) -> Iterator[Result]:
         translation += f" {SMALL_TRANSLATION}"
         example += " --max_steps 12 --save_steps 6"
     commands = [
-        Command("gpt2-aer", f"{gpt2} --topology aer --averaging plain", runs_kernel=True),
+        Command(
+            "gpt2-aer", f"{gpt2} --topology aer --averaging plain --fused_accumadam true", runs_kernel=True
+        ),
         Command("gpt2-ddp", f"{gpt2} --topology allreduce --averaging plain"),
-        Command("translation-aer", translation, runs_kernel=True),
+        Command("translation-aer", f"{translation} --optim_args fused=True", runs_kernel=True),
         Command("translation-ddp", f"{translation} --topology allreduce --averaging plain"),
         Command("readme-aer", f"{AER} {example}", 4, prints="4 workers on 4 machines gossip on aer"),
         Command("readme-auto", f"--config_file accelerate_configs/auto.yaml {example}", prints="2 machines"),
-        Command("readme-accumadam", f"{AER} {example} --optim accumadam", 2, "Optimizer: accumadam", True),
+        Command("readme-accumadam", f"{AER} {example} --optim accumadam", prints="Optimizer: accumadam"),
         Command("accumadam-oracle", "-m benchmarks.gpu.accumadam_oracle", 1, "agrees", True),
         Command("doctor", "-m hf_decentral.cli doctor", 1),
     ]

@@ -176,6 +176,7 @@ def _compile_kernels(variant: _Variant) -> dict[bool, _Kernel] | None:
         failures[variant.device] = reason
         logger.warning("AccumAdam steps without torch.compile, which is slower: %s", reason)
         return None
+    logger.info("AccumAdam has compiled and checked its kernel on %s.", variant.device)
     return kernels
 
 

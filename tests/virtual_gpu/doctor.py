@@ -5,24 +5,25 @@ import sys
 import time
 
 from hf_decentral.cli import main
-from hf_decentral.tools.bench import two_gpus, two_gpus_report
+from hf_decentral.tools.bench import gpu_nodes, two_gpus, two_gpus_report
 
-RAISES, HANGS = "tunnel-full-plain", "tunnel-lora-plain"
-PASS = "direct-full-stock", "direct-lora-stock", "direct-lora_bf16-stock", "direct-full-int4"
-PASS += "direct-full-killed", "tunnel-lora-gossip", "tunnel-lora_bf16-subbit-idle", "tunnel-full-resumed"
-PASS += "tunnel-full-stream", "tunnel-full-split"
+RAISES, HANGS = "direct-stopped-plain", "tunnel-lora_bf16-plain"
+RUNS = [f"direct-stopped-{name}" for name in ("stock", "plain", "int4", "gossip", "gossip+interrupted")]
+RUNS += ["direct-stopped-gossip+resumed", "direct-stopped-int4+killed", "tunnel-stopped-int4+resumed"]
+RUNS += ["tunnel-stopped-stream", "tunnel-stopped-split", "direct-lora_bf16-stock"]
+RUNS += ["tunnel-lora_bf16-gossip", "tunnel-lora_bf16-subbit-idle", HANGS]
 
 
-def train_with_faults(run, model, folder):
-    if run.name == RAISES and os.environ["RANK"] == "1":
+def train_with_faults(model, name):
+    if name == RAISES and os.environ["RANK"] == "1":
         raise RuntimeError("the planted cause" + "\n  a long trace" * 50)
-    if run.name == HANGS and os.environ["RANK"] == "1":
+    if name == HANGS and os.environ["RANK"] == "1":
         time.sleep(600)
-    return train(run, model, folder)
+    return train(model, name)
 
 
-def wait_briefly_for_hang(pair, run, seconds):
-    return wait_for(pair, run, 1 if run.name == HANGS else seconds)
+def wait_briefly_for_hang(nodes, seconds, files, **options):
+    return wait(nodes, 1 if files[0].name.startswith(HANGS) else seconds, files, **options)
 
 
 if __name__ == "__main__" and "RANK" in os.environ:
@@ -32,6 +33,6 @@ if __name__ == "__main__" and "RANK" in os.environ:
     two_gpus_worker.main()
 elif __name__ == "__main__":
     two_gpus.WORKER = (sys.argv[0],)
-    wait_for, two_gpus._WorkerPair.wait_for = two_gpus._WorkerPair.wait_for, wait_briefly_for_hang
-    two_gpus_report.RUNS = [two_gpus_report.Run(*name.split("-", 2)) for name in (RAISES, *PASS, HANGS)]
+    wait, gpu_nodes.Nodes.wait = gpu_nodes.Nodes.wait, wait_briefly_for_hang
+    two_gpus_report.RUNS = list(map(two_gpus_report.Run.from_name, RUNS))
     main()

@@ -68,7 +68,8 @@ def connect(store: Any, rank: int, size: int, timeout: timedelta, index: int, se
 
     store = dist.PrefixStore(f"communicator{serial}", store)
     node = None if "NCCL_HOSTID" in os.environ else os.environ.get("GROUP_RANK")  # hosts of one machine
-    store.set(f"gpu{rank}", f"{socket.gethostname()}/{node} {list_gpus()[index]}")
+    gpu = f"{os.environ.get('NCCL_HOSTID')}/{list_gpus()[index]}"  # NCCL believes in a GPU for each id
+    store.set(f"gpu{rank}", f"{socket.gethostname()}/{node} {gpu}")
     # Refuse before connecting: a rank that drops its group would break another's unfinished connection.
     keys = [f"gpu{member}" for member in range(size)]
     store.wait(keys, timeout)

@@ -311,26 +311,58 @@ def test_between_distant_machines_no_method_queues_its_messages_in_nccl(python, 
     assert MARK not in capfd.readouterr().err
 
 
-def test_doctor_reports_on_two_gpus_despite_an_error_and_a_hang(python, tmp_path):
+def test_doctor_reports_on_one_shared_gpu_despite_an_error_and_a_hang(python, tmp_path):
     file = tmp_path / "report.json"
     ended = subprocess.run(
         [python, HERE / "doctor.py", "doctor", "--two-gpus", "--model", "gpt2-nano", "--json", file],
-        env=os.environ | VARIABLES | {"CUDA_VISIBLE_DEVICES": "2,3", "DECENTRAL_ALGORITHM": "ignored"},
+        env=os.environ | VARIABLES | {"CUDA_VISIBLE_DEVICES": "2", "DECENTRAL_ALGORITHM": "ignored"},
         capture_output=True,
         text=True,
         timeout=240,
     )
     block = ended.stdout
-    assert ended.returncode == 1 and "10 of 12 runs passed" in block, block + ended.stderr
+    assert ended.returncode == 1 and "12 of 14 runs passed" in block, block + ended.stderr
     assert block.startswith("```text\nhf-decentral ") and block.endswith("```\n")
     assert "1| RuntimeError: the planted cause" in block and "FAILED: no result within 1 s" in block
-    assert "in train_with_faults" in block.partition("Last output of tunnel-lora-plain")[2]
+    assert "in train_with_faults" in block.partition("Last output of tunnel-lora_bf16-plain")[2]
     assert MARK not in file.read_text()
     runs = json.loads(file.read_text())["runs"]
-    whole, resumed = (runs[name]["figures"] for name in ("direct-full-int4", "tunnel-full-resumed"))
+    whole, resumed = (
+        runs[name]["figures"] for name in ("direct-stopped-int4", "tunnel-stopped-int4+resumed")
+    )
     assert (whole["steps"], resumed["steps"], resumed["checksum"]) == (12, 6, whole["checksum"])
     assert "nccl" in whole["backend"] and "staged_gloo" in resumed["backend"]
     assert whole["distance"] > 0 and whole["peak_mib"] > 1.2  # 16 bytes for each of 80,000 parameters
+
+
+@needs_namespaces
+def test_make_gpu_rehearses_each_part_and_writes_its_results(python, tmp_path):
+    expected = {
+        "uses": ["readme-accumadam", "accumadam-oracle"],
+        "methods": ["direct-overflow-stock", "direct-overflow-gossip"],
+        "speed": ["gpt2-auto-1gbit"],
+        "loss": ["tokenize", "int4"],
+    }
+    only = "|".join(f"^{name}$" for names in expected.values() for name in names)
+    ended = subprocess.run(
+        [python, "-m", "benchmarks.gpu", "--small", "--only", only, "--output_dir", tmp_path],
+        cwd=HERE.parents[1],
+        env=os.environ | VARIABLES | {"CUDA_VISIBLE_DEVICES": "0"},
+        capture_output=True,
+        text=True,
+        timeout=500,
+    )
+    assert not ended.returncode, ended.stdout + ended.stderr
+    figures = {}
+    for part, names in expected.items():
+        runs = json.loads((tmp_path / f"{part}.json").read_text())["runs"]
+        figures |= {run["name"]: run["figures"] for run in runs if run["status"] == "ok"}
+        assert all(
+            name in figures and f"| `{name}` |" in (tmp_path / f"{part}.md").read_text() for name in names
+        )
+    assert figures["int4"]["device"] == "Virtual GPU" and figures["gpt2-auto-1gbit"]["sent_mb"] > 0
+    assert "Device: Virtual GPU." in (tmp_path / "uses/readme-accumadam.0.log").read_text()
+    assert not [log for log in tmp_path.glob("*/*.log") if MARK in log.read_text()]
 
 
 @pytest.mark.exhaustive

@@ -112,7 +112,6 @@ class RunReport:
             line = self._describe_run(
                 len(self._state.nodes) or workers, len(machines.places), hosts, sharding
             )
-            line = join_lines(line, f"Device: {self._state.devices}.")
             optimizer = f"Optimizer: {self.optimizer}." if self.optimizer else ""
             bits = ""
             with log_errors_as_warnings():
@@ -124,7 +123,8 @@ class RunReport:
                 self._details.append(join_lines(line, optimizer))
                 self._print_batch(self._batch_description)
             else:
-                print_startup_message(join_lines(line, optimizer, bits, self._batch_description))
+                devices = f"Device: {self._state.devices}."
+                print_startup_message(join_lines(line, optimizer, bits, self._batch_description, devices))
         self.record.start_traffic_accounting(device, count_traffic=workers > 1 and not sharding)
 
     def announce_batch(self, sentence: str) -> None:

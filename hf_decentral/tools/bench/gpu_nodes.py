@@ -121,7 +121,7 @@ class Nodes:
         """Wait until the nodes have written their ``files`` of figures, or else until they have exited.
 
         Args:
-            outlasts_failure: whether to go on waiting for the other nodes once one has failed.
+            outlasts_failure: whether to keep waiting for the other nodes once one has failed.
         """
         until = time.monotonic() + seconds
         while True:
@@ -143,15 +143,22 @@ class Nodes:
         return Ending((), problem, codes, "\n".join(lines))
 
     def _print_stacks(self) -> Iterator[None]:
-        """End the processes that still run, in a way that makes Python print where each thread stands."""
-        running = self._list_running()
-        for member in running:
-            with suppress(psutil.NoSuchProcess):
-                member.rlimit(psutil.RLIMIT_CORE, (0, 0))
-                member.send_signal(signal.SIGABRT)
+        """End the workers that still run, in a way that makes Python print where each thread stands."""
+        for process in self._processes:
+            if process.poll() is None:
+                with suppress(psutil.NoSuchProcess):
+                    worker = _find_worker(psutil.Process(process.pid))
+                    worker.rlimit(psutil.RLIMIT_CORE, (0, 0))
+                    worker.send_signal(signal.SIGABRT)
         until = time.monotonic() + _PEER_SECONDS
         while self._list_running() and time.monotonic() < until:
             yield
+
+
+def _find_worker(node: psutil.Process) -> psutil.Process:
+    """Return the process of a node that trains: the command itself, or what it has launched."""
+    family = [node, *node.children(recursive=True)]
+    return next((member for member in family if "RANK" in member.environ()), node)
 
 
 def _read_end(log: Path) -> list[str]:

@@ -106,6 +106,19 @@ def summarize(waited, link, sent=1.25e6, averaged=0.0, **more):
     return RunSummary("machine", [[totals]] * 2, {0: 0.3, 1: 0.6}, {0: "a", 1: "b"}, link, **more)
 
 
+@pytest.mark.parametrize(
+    ("before_backward", "sent", "warns"),
+    [(0.2, 5e6, False), (0.6, 5e6, True), (0.6, 1e5, False)],
+    ids=["overlapped", "synchronized", "slow loader"],
+)
+def test_a_script_that_waits_for_the_whole_gpu_is_told_so(before_backward, sent, warns):
+    """The link takes 0.4 s for 500 kB, and a backward pass as long."""
+    text = lines(
+        0.0, LinkBandwidth(1e7, False), sent, first_passes=[(before_backward, 0.4)] * 3, devices="H200"
+    )
+    assert ("torch.cuda.synchronize()" in text) == warns and "  device    H200" in text
+
+
 def lines(*args, **more):
     measured = summarize(*args, **more)
     return format_report(measured, compute_run_metrics(measured))
