@@ -49,7 +49,7 @@ def _place():
 
 
 class Stream:
-    def __init__(self, gpu, device=None):
+    def __init__(self, gpu, device=None, priority=0):
         self.gpu, self.cuda_stream = gpu, id(self)
         self.clock, self.seconds = Counter(), 0.0
 

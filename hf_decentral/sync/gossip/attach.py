@@ -169,7 +169,7 @@ def switch_topology(
     plan = build_and_check_ranks_agree(
         transport, build_plan, lambda plan: plan.settings_all_workers_must_share + step_setting
     )
-    _create_process_groups(transport, plan)
+    _create_process_groups(transport, plan, handle.optimizer)
 
     if average:
         handle.average_parameters()
@@ -218,10 +218,13 @@ def _check_optimizer_and_timeout(optimizer: object, comm_timeout: float) -> None
         )
 
 
-def _create_process_groups(transport: Transport, plan: GossipPlan) -> None:
+def _create_process_groups(transport: Transport, plan: GossipPlan, optimizer: Optimizer) -> None:
     topology = MachineGroups(transport.workers, plan.hosts).topology if plan.method.stream else plan.topology
     if isinstance(transport, ProcessTransport):
         create_and_track_process_groups(partial(transport.prepare, topology), transport)
+        gpu = next((p.device for p in get_params(optimizer) if p.is_cuda), None)
+        if gpu is not None and transport.uses_nccl:
+            transport.connect_neighbours(topology, gpu)
     else:
         transport.prepare(topology)
 
@@ -326,7 +329,7 @@ def _connect_workers_and_broadcast_weights(handle: Gossip, model: nn.Module | No
     """Prepare the workers for gossip: open the topology's process groups, stop older optimizers from
     exchanging the same parameters, and broadcast worker 0's weights.
     """
-    _create_process_groups(handle.transport, handle.plan)
+    _create_process_groups(handle.transport, handle.plan, handle.optimizer)
 
     optimizer = handle.optimizer
     params = get_params(optimizer)

@@ -278,7 +278,7 @@ class BucketExchange(WeightExchange):
         # After a stop signal the run may exit before it needs this round, so sending is postponed. A resumed
         # run sends the round itself. Not under NCCL: a neighbour that knows of no signal yet would be left
         # with a waiting kernel, and could load no other.
-        is_stopping = stopping.is_stop_requested() and not self._is_sent_by_nccl(bucket)
+        is_stopping = stopping.probe is not None and stopping.probe() and not self._is_sent_by_nccl(bucket)
         is_postponed = self._can_postpone_or_drop and (is_stopping or self._gossip.postponed is not None)
         bucket.transfer = BucketTransfer(
             exchange, bucket.flat_copy, self._transport, step, index, plan.method.background, is_postponed

@@ -221,25 +221,26 @@ class ProcessTransport:
             if worker in assignments:
                 self._shard_assignments[fingerprint] = assignments[worker]
 
-        rounds = {round.fingerprint: round for round in topology.rounds()}
-        new_rounds = [round for key, round in rounds.items() if key not in self._peers_by_round]
-        for round in new_rounds:
+        for round in topology.rounds():
             self._peers_by_round[round.fingerprint] = self._find_round_peers(round)
             for group in round.groups or ():
                 is_new = len(group) > 2 and group not in self._groups
                 if is_new and group[0] not in sharded_rounds.get(round.fingerprint, ()):
                     self._groups[group] = self._process_groups.new_group(group)
-        if self.uses_nccl:
-            self._connect_neighbours(new_rounds)
 
-    def _connect_neighbours(self, rounds: Sequence[Round]) -> None:
-        """Send a small message in each round. NCCL connects a pair at its first one, which blocks the host,
-        and takes memory that training may have filled by then.
+    def connect_neighbours(self, topology: Topology, gpu: torch.device) -> None:
+        """Send a small message in each round of a prepared topology that repeats. Collective.
+
+        NCCL connects a pair at its first message, which takes memory that training may have filled by then.
         """
+        for phase in topology.phases:
+            self.connect_neighbours(phase, gpu)
+        if topology.period is None:
+            return
         sent_bytes = self.sent_bytes
         sent_to = list(self.sent_to)
-        payload = torch.zeros(1, self.workers, device=torch.device("cuda", torch.cuda.current_device()))
-        for round in rounds:
+        payload = torch.zeros(1, self.workers, device=gpu)
+        for round in {round.fingerprint: round for round in topology.rounds()}.values():
             self.start(Send(round, payload), step=0, bucket=_CONNECTING_BUCKET).wait_for_transfer()
         self.sent_bytes = sent_bytes
         self.sent_to = sent_to

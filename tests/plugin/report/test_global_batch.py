@@ -46,11 +46,11 @@ def test_a_trainer_states_its_batch_once_and_again_if_it_changes(tmp_path):
     assert grown.endswith(
         ".\n  Optimizer: AdamW."
         "\n  Global batch: 16 samples (batch size 2 x gradient accumulation 4 x 2 processes)."
-        f"\n  {ADVICE.format(8)}"
+        f"\n  {ADVICE.format(8)}\n  Device: CPU."
     )
     assert kept.endswith(
         "Settings: same_batch=True.\n  Optimizer: AdamW.\n"
-        f"  Global batch: 8 samples (batch size 2 x gradient accumulation 4), {SHARED}"
+        f"  Global batch: 8 samples (batch size 2 x gradient accumulation 4), {SHARED}\n  Device: CPU."
     )
     assert (
         changed == f"hf-decentral: Global batch: 4 samples (batch size 2 x gradient accumulation 2), {SHARED}"
@@ -104,8 +104,8 @@ def test_a_loop_states_the_batch_of_its_first_loader(tmp_path):
     )
     split = "12 samples (batch size 4 x gradient accumulation 3), shared by all workers"
     assert lines == {
-        "plugin": [f"{start}\n  {grown}"],
-        "unmodified": [f"{start}\n  {grown}"],
+        "plugin": [f"{start}\n  {grown}\n  Device: CPU."],
+        "unmodified": [f"{start}\n  {grown}\n  Device: CPU."],
         "loader last": [f"hf-decentral: {grown}"],
-        "split_batches": [f"{start}\n  Global batch of the first loader: {split}."],
+        "split_batches": [f"{start}\n  Global batch of the first loader: {split}.\n  Device: CPU."],
     }
