@@ -8,6 +8,14 @@ import re
 from collections.abc import Sequence
 from itertools import pairwise
 from pathlib import Path
+from typing import cast
+
+from detect_secrets.core.plugins.util import get_mapping_from_secret_type_to_class
+from detect_secrets.filters import heuristic
+from detect_secrets.plugins.base import RegexBasedDetector
+from detect_secrets.plugins.basic_auth import BasicAuthDetector
+from detect_secrets.plugins.keyword import REGEX_BY_FILETYPE, KeywordDetector
+from detect_secrets.util.filetype import determine_file_type
 
 _COPY = re.compile(
     r" \(\d+\)| - copy| copy|\.(bak|old|orig)$|(?<=\.txt)\.txt$|~$"
@@ -23,14 +31,22 @@ _SMALL_FILES_NAMES = re.compile(
 )
 # With the key's first characters, so that code which only names the header is no key.
 _KEY = re.compile(rb"PRIVATE KEY( BLOCK)?-----(\s|\\[rn])+([\w+/]{20}|[\w-]+: )|^PuTTY-User-Key-File")
-# In JSON, a line begins after the letter of "\n".
+# The scanner's patterns for the tokens of services. Its own search could send a token to its service.
+_SCANNED_TOKENS = [
+    pattern
+    for name, detector in get_mapping_from_secret_type_to_class().items()
+    if issubclass(detector, RegexBasedDetector)
+    and not name.startswith(("Basic Auth", "Private", "Public IP"))
+    for pattern in cast("Sequence[re.Pattern[str]]", detector.denylist)
+]
+# The services that it lacks. In JSON, a line begins after the letter of "\n".
 _TOKEN = re.compile(
-    rb"(?:\b|(?<=\\n))(?:(?:hf_|api_org_|gh[pousr]_|gsk_|rpa_|KGAT_)([A-Za-z0-9]{32,})\b"
-    rb"|(?:sk-|AIza|github_pat_|wandb_v1_|xox[abp]-)([\w-]{32,})|glpat-([\w-]{20,})"
-    rb"|AKIA([A-Z2-7]{16})\b(?<!EXAMPLE))"
+    r"(?:\b|(?<=\\n))(?:(?:hf_|api_org_|gsk_|rpa_|KGAT_)([A-Za-z0-9]{32,})\b"
+    r"|(?:sk-|AIza|github_pat_|wandb_v1_)([\w-]{32,}))"
 )
 # Keys without a prefix, as wandb's, are known only by what stands before them.
-_NAMED_KEY = re.compile(rb"(?i)(?:api[-_]?key|login\(key|wandb login)[\\\"' :=]{1,6}([0-9a-f]{32,})\b")
+_NAMED_KEY = re.compile(r"(?i)(?:api[-_]?key|login\(key|wandb login)[\\\"' :=]{1,6}([0-9a-f]{32,})\b")
+_NEAR_PASSWORD = re.compile(r"(?i)(?:pass|pwd|secret|key|://)(?=([^\n]{0,200}))")
 _LONG_WORD = re.compile(rb"[\w+/=-]{20,}")
 _ONLY_KEY = re.compile(rb"(?=.*\d)(?=.*[A-Za-z])[\w+/-]{32,200}=*")
 # A checksum or a commit looks like a key, as in refs/main of a downloaded model.
@@ -65,6 +81,7 @@ _CODE_SUFFIXES = (
 _FEWEST_CHARACTERS = 8
 _LONGER_THAN_A_WORD = 16
 _ALPHANUMERIC_TO_A = re.sub(rb"[A-Za-z0-9]", b"a", bytes(range(256)))
+_BLOB = re.compile(r"(?<![\w+/=-])[\w+/=-]{2000,}")  # such as a notebook's picture, which is slow to scan
 _SMALL = 1 << 12
 _LARGEST_KEY = 1 << 15
 _LARGEST_CODE = 1 << 25
@@ -73,7 +90,7 @@ _LARGEST_CODE = 1 << 25
 def is_credential(path: str | Path) -> bool:
     """Return whether a file's name or content looks like a key, token or password.
 
-    Tokens are looked for in code, configurations and small files only: training data may quote a stranger's.
+    Only code, configurations and small files are searched, since training data may quote a stranger's secret.
     """
     name = _COPY.sub("", os.path.basename(path).lower())
     size = os.path.getsize(path)
@@ -87,10 +104,38 @@ def is_credential(path: str | Path) -> bool:
         text = content.lstrip(codecs.BOM_UTF8 + codecs.BOM_UTF16).strip()
         if _SMALL_FILES_NAMES.fullmatch(name) and not _belies_name(name, text):
             return True
-        if (word := _ONLY_KEY.fullmatch(text)) and _is_random(word):
+        if (word := _ONLY_KEY.fullmatch(text)) and _is_random(word[0].decode()):
             return holds_token(text) or not _CHECKSUM_PATHS.search(str(path).lower())
     may_hold_token = is_code or (size <= _SMALL and not name.endswith(DATA_SUFFIXES))
-    return bool(_KEY.search(content)) or (may_hold_token and holds_token(content))
+    if _KEY.search(content):
+        return True
+    return may_hold_token and (holds_token(content) or _holds_password(content, name))
+
+
+def _holds_password(content: bytes, file_name: str) -> bool:
+    """Return whether a text assigns a password or key to a name, or has a URL with one."""
+    # A notebook is JSON, which escapes the quotes of its code.
+    text = content.decode("latin-1").replace('\\"', '"')
+    patterns = REGEX_BY_FILETYPE.get(determine_file_type(file_name))
+    for near in _NEAR_PASSWORD.finditer(text):
+        line = text[max(0, near.start() - 200) : near.start()].rpartition("\n")[2] + near[0] + near[1]
+        if line.lstrip().startswith((">>> ", "... ")):  # an example in a docstring
+            continue
+        values = list(BasicAuthDetector().analyze_string(line))
+        if not heuristic.is_indirect_reference(line):  # as in password = os.environ["PASSWORD"]
+            values += KeywordDetector().analyze_string(line, patterns)
+        if any(map(_may_be_password, values)):
+            return True
+    return False
+
+
+def _may_be_password(value: str) -> bool:
+    """Return whether a value is neither a placeholder, nor a sentence or a path."""
+    value = value.partition(" #")[0].strip()
+    if _HARMLESS_VALUES.fullmatch(value) or heuristic.is_templated_secret(value):
+        return False
+    is_text = " " in value or value.lower().startswith(("/", "./", "~", "{", "your"))
+    return not is_text and len(value) > 3 and len(set(value)) > 1
 
 
 def _belies_name(name: str, text: bytes) -> bool:
@@ -104,8 +149,12 @@ def holds_token(text: bytes) -> bool:
     """Return whether a text holds the token of a well-known service."""
     # The patterns are slow, and few lines have a word that is long enough.
     long_word = b"a" * _LONGER_THAN_A_WORD
-    text = b"\n".join(line for line in text.split(b"\n") if long_word in line.translate(_ALPHANUMERIC_TO_A))
-    return any(_is_random(found) for pattern in (_TOKEN, _NAMED_KEY) for found in pattern.finditer(text))
+    lines = [line for line in text.split(b"\n") if long_word in line.translate(_ALPHANUMERIC_TO_A)]
+    joined = b"\n".join(lines).decode("latin-1")
+    found = [match[match.lastindex or 0] for own in (_TOKEN, _NAMED_KEY) for match in own.finditer(joined)]
+    without_blobs = _BLOB.sub("", joined)
+    found += [match[0] for pattern in _SCANNED_TOKENS for match in pattern.finditer(without_blobs)]
+    return any(_is_random(token) and not token.endswith("EXAMPLE") for token in found)
 
 
 def list_secret_words(words: Sequence[str]) -> dict[int, str]:
@@ -156,10 +205,7 @@ def expand_secrets_in_shell(line: str) -> str:
     return _PLACEHOLDER.sub(lambda found: f"'\"${found[1]}\"'", line)
 
 
-def _is_random(token: re.Match[bytes]) -> bool:
-    """Return whether a match is neither a placeholder such as ``hf_xxx``, nor words joined by dashes."""
-    rest = token[token.lastindex or 0]
-    return (
-        len(set(rest)) >= _FEWEST_CHARACTERS
-        and max(map(len, re.split(rb"[-_/]", rest))) >= _LONGER_THAN_A_WORD
-    )
+def _is_random(token: str) -> bool:
+    """Return whether a token is neither a placeholder such as ``hf_xxx``, nor words joined by dashes."""
+    longest = max(re.split(r"[-_/]", token), key=len)
+    return len(longest) >= _LONGER_THAN_A_WORD and len(set(longest)) >= _FEWEST_CHARACTERS

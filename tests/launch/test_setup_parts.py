@@ -8,11 +8,13 @@ import shutil
 import subprocess
 import sys
 import zipfile
+from pathlib import Path
 
 import pytest
 from uv import find_uv_bin
 
 from hf_decentral.errors import LaunchError, SettingsError
+from hf_decentral.launch import credentials
 from hf_decentral.launch.job.on_finish import check_commands
 from hf_decentral.launch.options import LaunchOptions
 from hf_decentral.launch.output import confirm
@@ -130,6 +132,14 @@ def test_the_launcher_logs_in_before_it_imports_torch():
         ),
         ("token.yaml", "value: " + "aB3dE6gH" * 3),
         ("my_secret.txt", "The password is hunter2."),
+        ("secrets.py", 'DB_PASSWORD = "correct-horse-battery"'),
+        ("db.yaml", "url: postgresql://trainer:hunter2@db.example.com/runs"),
+        ("settings.toml", "[mlflow]\r\npassword = 'hunter2'  # mine\r\n"),
+        ("service.yml", "auth:\n  client_secret: s3cr3t!\n"),
+        ("db_config.json", '{"host": "db", "password": "hunter2"}'),
+        ("cells.ipynb", json.dumps({"source": ['connect(passwd="hunter2")\n'], "png": "A/b9" * 100_000})),
+        ("notify.py", "SLACK = 'xoxb-1234-5678-" + "a1b2c3d4" * 3 + "'"),
+        ("clone.sh", "git clone x --token ghp_" + "aB3dE6gH9" * 4),
     ],
     ids=lambda value: str(value)[:20],
 )
@@ -153,6 +163,10 @@ def test_a_credential_stays_until_it_is_included(project, name, content):
         ("the_secret.txt", "Once upon a time, a fox knew a secret.\nIt told nobody.\n"),
         ("token.yaml", "max_length: 128\npad: right\n"),
         *((name, "0123456789abcdef" * 2 + "01234567") for name in ("REVISION", "commit.txt", "data.sha1")),
+        ("db.py", 'password = os.environ["DB_PASSWORD"]\nurl = f"postgresql://me:{password}@db/runs"'),
+        ("db.yaml", "password: ${DB_PASSWORD}\napi_key: null\nsecret_file: /run/secrets/db"),
+        ("serve.py", 'client = OpenAI(api_key="EMPTY")\npassword_prompt = "Enter your password"'),
+        ("vocab.json", '{"password": 1234, "secret": 5678}'),
         ("model.txt", "HuggingFaceTB/SmolLM2-135M-Instruct"),
         ("train.jsonl", json.dumps({"text": TOKEN})),
         ("corpus.txt", f"{TOKEN}\n" + "text " * 1000),
@@ -168,6 +182,11 @@ def test_vocabularies_data_and_code_are_no_credentials(project, name, content):
     with open(name, "w") as file:
         file.write(content)
     assert name in WorkingFolder().stamps
+
+
+def test_this_package_holds_no_credential_and_so_is_uploaded_whole():
+    sources = Path(credentials.__file__).parents[1].rglob("*.py")
+    assert not list(filter(credentials.is_credential, sources))
 
 
 @pytest.mark.parametrize("rule", ["data/a.txt", "./data/", "**/data"])

@@ -85,6 +85,8 @@ def write_common_state(state: State, handler: SyncHandler, folder: Path, rank: i
 def drop_stock_moments(state: State, folder: Path) -> None:
     """Replace an optimizer's moments by a reference, if ``optimizer.pt`` has exactly those."""
     for optimizer in state["optimizers"]:
+        if "state" not in optimizer:  # a wrapper's state_dict() may have a layout of its own
+            continue
         reference = make_stock_reference(OPTIMIZER_FILES[0], compute_moments_checksum(optimizer["state"]))
         if read_stock_moments(reference, folder, mmap=True):
             optimizer["state"] = reference
