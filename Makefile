@@ -56,7 +56,7 @@ demo: $(BASIC)
 
 ifeq ($(DEVICE),virtual)
 gpu: ON_DEVICE = $(BIN)/python -m tests.virtual_gpu
-gpu: GPU_FLAGS = --small --minutes 30 --output_dir runs/virtual_gpu
+gpu: GPU_FLAGS = --small --minutes 30
 endif
 gpu: $(READY)
 	$(ON_DEVICE) $(BIN)/python -m benchmarks.gpu $(PARTS) $(GPU_FLAGS) $(ARGS)

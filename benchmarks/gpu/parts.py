@@ -6,7 +6,7 @@ import os
 import re
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -27,9 +27,13 @@ class Part:
     only: re.Pattern[str]
     text: Path | None
     seed: int
+    left_out: list[str] = field(default_factory=list)
 
     def includes(self, run_name: str) -> bool:
-        return bool(self.only.search(run_name))
+        is_included = bool(self.only.search(run_name))
+        if not is_included:
+            self.left_out.append(run_name)
+        return is_included
 
     def get_seconds_left(self) -> float:
         return max(0.0, self.deadline - time.monotonic())

@@ -48,7 +48,8 @@ def run(part: Part) -> Iterator[Result]:
     methods = [*VARIANTS, *(f"auto-{rate}" for rate in RATES)]
     if find_spec("decent_dp") is None:
         methods.remove("decent_dp")
-        yield Result("decent_dp", {}, "not run: it needs Python 3.13, and the extra `rivals`")
+        if part.includes("gpt2-decent_dp"):
+            yield Result("decent_dp", {}, "not run: it needs Python 3.13, and the extra `rivals`")
     alone = [f"{model}-alone" for model in MODELS]
     together = [f"{model}-{method}" for model in MODELS for method in methods]
     if not part.is_small:  # a virtual NCCL has no kernel that waits
@@ -59,8 +60,9 @@ def run(part: Part) -> Iterator[Result]:
             start = partial(start_nodes, part, hosts, count)
             chosen = list(filter(part.includes, names))
             runs = do_runs_in_turn(chosen, start, part.folder, run_seconds, part.deadline)
-            for name, ending in interleave([runs]):
+            for name, ending in interleave([runs], lanes=1):
                 if ending.problem:
                     yield Result(name, {}, f"FAILED: {ending.problem}", ending.output)
-                else:
-                    yield from (Result(row, figures) for row, figures in ending.figures[0].items())
+                    continue
+                for row, figures in ending.figures[0].items():
+                    yield Result(row, figures, "ok" if figures else "not run: its bytes alone take too long")

@@ -207,6 +207,8 @@ def time_method(name: str, method: str, rates: list[str], is_small: bool) -> dic
             set_host_upload(bandwidth)
             rows[f"{name}-{method}-{rate}"] = figures = time_steps(step, 0.01 if is_small else TIMED_SECONDS)
             sent_bits = agree_on_largest(8e6 * figures["sent_mb"])
+        else:
+            rows[f"{name}-{method}-{rate}"] = {}
     set_host_upload(UNSHAPED)
     common = {
         "start_s": start_seconds,
@@ -223,7 +225,7 @@ def time_method(name: str, method: str, rates: list[str], is_small: bool) -> dic
     else:
         wrapped.finish_transfers()
         wrapped.close()
-    return {row: figures | common for row, figures in rows.items()}
+    return {row: figures and figures | common for row, figures in rows.items()}
 
 
 def do_run(is_small: bool, run_name: str) -> dict[str, Any]:

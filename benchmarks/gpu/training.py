@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 import shlex
 import sys
@@ -15,7 +16,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from benchmarks.gpu.parts import ROOT, UNSHAPED, Part, Result, make_environment
-from hf_decentral.tools.bench.gpu_nodes import Nodes, interleave
+from hf_decentral.tools.bench.gpu_nodes import Nodes, count_lanes, interleave
 from hf_decentral.tools.bench.namespaces import NamespaceHosts
 
 AER = "--config_file accelerate_configs/decentralized_aer.yaml"
@@ -33,7 +34,7 @@ SMALL_TRANSLATION = (
     "--size tiny --vocabulary_size 512 --max_samples 400 --max_tokens 512 --max_steps 4 --max_eval_samples 8 "
     "--max_predict_samples 4 --generation_max_length 8 --tf32 false --dataloader_num_workers 0"
 )
-SUMMARY_FIGURES = ("device", "val_loss", "bleu", "meteor", "steps", "tokens", "step_seconds")
+SUMMARY_FIGURES = ("device", "val_loss", "bleu", "meteor", "steps", "tokens")
 LOSS_METHODS = {
     "ddp": "--topology allreduce --averaging plain",
     "int4": "--topology allreduce --averaging int4",
@@ -53,6 +54,8 @@ class Command(NamedTuple):
         line: the arguments of ``accelerate launch``, or with one node those of Python.
         prints: a pattern in the output of node 0.
         runs_kernel: whether AccumAdam's fused kernel must have run.
+        seconds: after which it counts as hanging.
+        gpu_gigabytes: what all its nodes take together.
     """
 
     name: str
@@ -60,10 +63,15 @@ class Command(NamedTuple):
     nodes: int = 2
     prints: str = ""
     runs_kernel: bool = False
+    seconds: float = 200
+    gpu_gigabytes: float = 16
 
 
 def run_command(part: Part, hosts: NamespaceHosts, command: Command) -> Generator[Result | None]:
     """Run a command on the first nodes, and yield its result."""
+    if not part.get_seconds_left():
+        yield Result(command.name, {}, "FAILED: it was out of time; raise --minutes")
+        return
     arguments = shlex.split(command.line)
     lines = [[sys.executable, *arguments]]
     if command.nodes > 1:
@@ -77,7 +85,7 @@ def run_command(part: Part, hosts: NamespaceHosts, command: Command) -> Generato
 
     began = time.monotonic()
     with Nodes(command.name, part.folder, lines, environments) as nodes:
-        ending = yield from nodes.wait(part.get_seconds_left())
+        ending = yield from nodes.wait(min(command.seconds, part.get_seconds_left()))
     if ending.problem:
         yield Result(command.name, {}, f"FAILED: {ending.problem}", ending.output)
         return
@@ -109,7 +117,8 @@ def run_commands(part: Part, commands: Sequence[Command], latency: float = 0.0) 
     if commands:
         nodes = max(command.nodes for command in commands)
         with NamespaceHosts([UNSHAPED] * nodes, latency) as hosts:
-            yield from interleave(run_command(part, hosts, command) for command in commands)
+            lanes = count_lanes(max(command.gpu_gigabytes for command in commands))
+            yield from interleave((run_command(part, hosts, command) for command in commands), lanes)
 
 
 def run_uses(part: Part) -> Iterator[Result]:
@@ -169,7 +178,10 @@ def run_loss(part: Part) -> Iterator[Result]:
     if part.is_small:
         flags += f" {SMALL_GPT2}"
     prepare = Command("tokenize", f"{GPT2.removeprefix(AER)} {flags} --prepare_only", nodes=1)
-    commands = [Command(name, f"{GPT2} {flags} {method}") for name, method in LOSS_METHODS.items()]
+    commands = [
+        Command(name, f"{GPT2} {flags} {method}", seconds=math.inf, gpu_gigabytes=28)
+        for name, method in LOSS_METHODS.items()
+    ]
     if chosen := [command for command in commands if part.includes(command.name)]:
         yield from run_commands(part, [prepare])
         yield from run_commands(part, chosen)

@@ -53,5 +53,5 @@ def check_gpus_are_usable() -> None:
     raise LaunchError(
         f"this machine has an NVIDIA GPU, and torch {torch.__version__} cannot use it ({cause})",
         "expected a usable GPU, since the run would otherwise train on CPUs",
-        f"{cure}; to train on CPUs, set ACCELERATE_USE_CPU=true",
+        f"{cure}; to train on CPUs, set CUDA_VISIBLE_DEVICES=-1",
     )

@@ -142,3 +142,24 @@ def test_each_node_says_how_to_resume_after_ctrl_c(tmp_path):
         for text in (worker_lines, launcher_report):
             assert f"Stopped by SIGINT on worker 0, and saved out/{checkpoint.name}." in text, output
             assert f"with HF_DECENTRAL_RESUME=out/{checkpoint.name} before it" in text
+
+
+LOOP = """
+import accelerate, hf_decentral, torch
+
+accelerator = accelerate.Accelerator(cpu=True)
+hf_decentral.DecentralizedPlugin().attach(accelerator)
+model = accelerator.prepare(torch.nn.Linear(1, 1))
+accelerator.backward(model(torch.ones(1)).sum())
+print("trained")
+accelerator.save_state("elsewhere/last")
+"""
+
+
+@pytest.mark.processes
+def test_a_loop_that_ignores_its_checkpoint_is_refused_before_step_1_wherever_it_saves(tmp_path):
+    (tmp_path / "loop.py").write_text(LOOP)
+    variables = {"HF_DECENTRAL_RESUME": "auto", "XDG_CACHE_HOME": str(tmp_path / "cache")}
+    first, second = (launch(tmp_path, PYTHON, "loop.py", **variables) for _ in range(2))
+    assert "trained" in first.stdout and not first.returncode, first.stderr
+    assert "trained" not in second.stdout and "elsewhere/last" in second.stderr, second.stderr

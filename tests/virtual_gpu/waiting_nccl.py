@@ -61,24 +61,20 @@ def send_far():
         assert events.count(log.events[-1], "nccl") <= 1, (method, log.events[-1])  # the Trainer's own
 
 
-def decentralize_weight(topology):
-    weight = torch.nn.Parameter(torch.ones(64, device="cuda"))
-    weight.grad = torch.ones_like(weight)
-    return decentralize(torch.optim.SGD([weight], lr=0.1), topology, hosts=(0, 1, 2, 3))
-
-
 def start():
     """NCCL connects a pair at its first message, and between two nodes its All-Reduce may be a tree."""
-    with patch.object(dist, "P2POp", wraps=dist.P2POp) as message:
-        optimizer = decentralize_weight("one_peer_exponential")
-        connected = {call.kwargs["group_peer"] for call in message.call_args_list}
-        for _ in range(4):
-            optimizer.step()
-        assert (
-            connected
-            == {call.kwargs["group_peer"] for call in message.call_args_list}
-            == {0, 1, 2, 3} - {RANK}
-        )
+    for topology, averaging in (("complete", "bf16"), ("one_peer_exponential", "plain")):
+        weight = torch.nn.Parameter(torch.ones(64, device="cuda"))
+        weight.grad = torch.ones_like(weight)
+        optimizer = torch.optim.SGD([weight], lr=0.1)
+        with patch.object(dist, "P2POp", wraps=dist.P2POp) as message:
+            decentralize(optimizer, topology, averaging=averaging, hosts=(0, 1, 2, 3))
+            connected = {call.kwargs["group_peer"] for call in message.call_args_list}
+            message.reset_mock()
+            for _ in range(4):
+                optimizer.step()
+            used = {call.kwargs["group_peer"] for call in message.call_args_list}
+        assert connected == used == {0, 1, 2, 3} - {RANK}, (topology, connected, used)
 
     # A kernel would wait for a worker that holds its message back after a signal.
     stopping.set_stop_signal_callback(lambda: RANK == 1)

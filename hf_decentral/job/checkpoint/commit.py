@@ -204,7 +204,7 @@ class CheckpointWriter:
         error_parts = (
             f"the checkpoint {self.target} was not written",
             "every worker writes its replica; an earlier checkpoint of that name is unchanged",
-            "make room on the disk or name another folder, and save again",
+            "fix that cause, or name another folder, and save again",
         )
         try:
             run_on_all_ranks(gather or self.gather_after_writing, action, error_parts)

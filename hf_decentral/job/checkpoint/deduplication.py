@@ -68,7 +68,7 @@ def write_common_state(state: State, handler: SyncHandler, folder: Path, rank: i
     """Replace parts of ``state`` by references to a file that the first node writes."""
     entries: list[tuple[State, str]] = [(stream, "values") for stream in list_stream_states(state)]
     if not handler.replicas_differ:
-        entries += [(optimizer, "state") for optimizer in state["optimizers"]]
+        entries += [(optimizer, "state") for optimizer in state["optimizers"] if "state" in optimizer]
         for model in state["models"]:  # buffers are not sharded, and may differ
             entries += [(model, name) for name, x in model.items() if is_dtensor(x) or isinstance(x, dict)]
     layout = ShardLayout.from_mesh(handler.config.mesh)

@@ -56,6 +56,8 @@ WEIGHTS = re.compile(r"(adapter_|pytorch_)?model.*\.(safetensors|bin)(\.index\.j
 DESCRIPTIONS = re.compile(
     r"(.*/)?(((adapter|generation|tokenizer)_)?config\.json|tokenizer\.json|README\.md|training_args\.bin)"
 )
+# As the system says it, and as torch.save does when it is given a path.
+_FULL_DISK = re.compile(r"No space left on device|Disk quota exceeded|unexpected pos \d|failed writing file")
 _RANK_FILE = re.compile(r"(?:decentral_[a-z]+|rng_state)_([0-9]+)\.[a-z]+")
 _SHARD_FILE = re.compile(r"(?:decentral_common|decentral_shard_|.*/__)([0-9]+)\w*\.(?:pt|distcp)")
 # An empty file with such a name marks a save as unfinished.
@@ -98,6 +100,8 @@ def run_on_all_ranks[T](gather: Gather, action: Callable[[], T], error_parts: tu
     problems = {worker: text for worker, text in enumerate(gather(problem)) if text is not None}
     if problems:
         happened, expected, advice = error_parts
+        if any(map(_FULL_DISK.search, problems.values())):
+            advice = "make room on the disk, or name another folder"
         raise CheckpointError(f"{happened} ({join_worker_messages(problems)})", expected, advice) from cause
     return result  # type: ignore[return-value]
 

@@ -36,6 +36,9 @@ def drop_common_state(state: State, accelerator: Accelerator, node: Node) -> Sta
         common = _list_common_parameters(model)
         models.append({name: value for name, value in weights.items() if name not in common})
     for optimizer, saved in zip(accelerator._optimizers, state["optimizers"], strict=True):
+        if "state" not in saved:  # a wrapper's layout of its own, which each process saves whole
+            optimizers.append(saved)
+            continue
         local = {k for k, p in enumerate(get_params(optimizer)) if is_worker_local(p)}
         moments = {k: values for k, values in saved["state"].items() if k in local}
         optimizers.append({name: item for name, item in saved.items() if name != SLICED} | {"state": moments})
@@ -59,8 +62,9 @@ def add_common_state(state: State, folder: Path, device: torch.device) -> State:
     for weights, local in zip(models, state["models"], strict=True):
         weights.update(local)
     for common, local in zip(first["optimizers"], state["optimizers"], strict=True):
-        moments = clone_step_counts(common.get("state", {}))
-        optimizers.append(local | {"state": moments | local["state"]})
+        if "state" in local:
+            local = local | {"state": clone_step_counts(common.get("state", {})) | local["state"]}
+        optimizers.append(local)
     return state | {"models": models, "optimizers": optimizers}
 
 

@@ -6,9 +6,11 @@ batches. The request is for the first training of a process.
 
 from __future__ import annotations
 
+import hashlib
 import os
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -54,9 +56,10 @@ class LoopResumeGuard:
         self._saved_folders: set[Path] = set()
 
     def install(self) -> None:
-        """Wrap the Accelerator's methods, if there is a request. The Accelerator keeps this object alive."""
+        """Wrap the Accelerator's methods. The Accelerator keeps this object alive."""
+        install_wrappers(self._accelerator, self._save_state)
         if get_open_request():
-            install_wrappers(self._accelerator, self._load_state, self._backward, self._save_state)
+            install_wrappers(self._accelerator, self._load_state, self._backward)
 
     @wraps_method(AcceleratorLayer.RESUME, "load_state")
     def _load_state(self, original: Method, input_dir: Any = None, *args: Any, **kwargs: Any) -> Any:
@@ -83,17 +86,24 @@ class LoopResumeGuard:
 
     @wraps_method(AcceleratorLayer.RESUME, "save_state")
     def _save_state(self, original: Method, output_dir: Any = None, *args: Any, **kwargs: Any) -> Any:
-        # Some scripts name their folder nowhere but here, so this is the first chance to find its checkpoint.
+        # A command with other arguments may have saved here, which nothing has shown before.
         request = get_open_request()
         if request and output_dir is not None and self._is_earlier_checkpoint(Path(output_dir)):
             siblings = filter(self._is_earlier_checkpoint, Path(output_dir).parent.iterdir())
             raise _make_ignored_error(request, max(siblings, key=os.path.getmtime))
         saved = original(output_dir, *args, **kwargs)
-        self._saved_folders.add(Path(saved or output_dir or "").resolve())
+        folder = Path(saved or output_dir or "").resolve()
+        self._saved_folders.add(folder)
+        if self._accelerator.is_local_main_process:
+            with suppress(OSError):  # a read-only home must not end the training
+                _get_last_save_file().parent.mkdir(parents=True, exist_ok=True)
+                _get_last_save_file().write_bytes(os.fsencode(folder))
         return saved
 
     def _list_output_folders(self) -> Iterator[Path]:
-        """Yield the Accelerator's ``project_dir`` and the script's ``--output_dir``, with subfolders."""
+        """Yield the command's last save, and its ``project_dir`` and ``--output_dir`` with subfolders."""
+        with suppress(OSError):
+            yield Path(os.fsdecode(_get_last_save_file().read_bytes()))
         words = [part for word in sys.argv for part in word.split("=", 1)]
         outputs = [value for flag, value in pairwise(words) if flag in ("--output_dir", "--output-dir")]
         for output in filter(None, [self._accelerator.project_dir, *outputs]):
@@ -108,6 +118,13 @@ class LoopResumeGuard:
         local_files = (f"random_states_{rank}.pkl", f"decentral_worker_{rank}.pt")
         is_checkpoint = has_manifest(folder) or any((folder / name).is_file() for name in local_files)
         return is_checkpoint and folder.resolve() not in self._saved_folders
+
+
+def _get_last_save_file() -> Path:
+    """Return the file that says where this command has last saved, since a loop may save anywhere."""
+    command = hashlib.sha256(os.fsencode("\0".join([os.getcwd(), *sys.argv]))).hexdigest()
+    caches = Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache").expanduser()
+    return caches / "hf-decentral" / "last_saves" / command[:32]
 
 
 def _make_ignored_error(request: str, checkpoint: Path) -> CheckpointError:

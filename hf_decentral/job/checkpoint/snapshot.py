@@ -261,7 +261,8 @@ def load_shared_weights_and_optimizers(
         load_weights_strict(model, values)
     for prepared, values in zip(accelerator._optimizers, state["optimizers"], strict=True):
         optimizer: Optimizer = prepared.optimizer
-        fresh = {"state": values["state"], "param_groups": values["param_groups"]}
+        names = ["state", "param_groups"] if "state" in values else values.keys() - {STATE_KEY}
+        fresh = {name: values[name] for name in names}
         rounds = values.get(STATE_KEY)
         if rounds is not None:
             fresh[STATE_KEY] = {**rounds, "states": [{} for _ in rounds["states"] or ()], "combined": False}

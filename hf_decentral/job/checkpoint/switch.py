@@ -121,7 +121,7 @@ class Switch(NamedTuple):
 def _describe_method(method: Method, state: State) -> str:
     """Return a phrase such as "gossip on 4 workers with AccumAdam (accum=4, horizon=steps)"."""
     text = f"gossip on {method.workers} workers"
-    group = state["param_groups"][0]
+    group = state.get("param_groups", [{}])[0]
     if not method.gossips:
         text = "All-Reduce" if method.topology == ALLREDUCE else f"topology {method.topology}"
     if "accum" in group:

@@ -16,6 +16,7 @@ PUBLIC = {
         "`0` turns off the startup hook, which applies settings and `--optim accumadam` to unmodified "
         "scripts."
     ),
+    "HF_DECENTRAL_KEEP_NCCL": "`1` keeps NCCL between machines with a round trip of 3 ms or more.",
     "HF_DECENTRAL_MNIST": (
         "The path of the simulator's MNIST data: an `.npz` file with the arrays `x_train`, `y_train`, "
         "`x_test` and `y_test`."

@@ -222,9 +222,10 @@ def _create_process_groups(transport: Transport, plan: GossipPlan, optimizer: Op
     topology = MachineGroups(transport.workers, plan.hosts).topology if plan.method.stream else plan.topology
     if isinstance(transport, ProcessTransport):
         create_and_track_process_groups(partial(transport.prepare, topology), transport)
-        gpu = next((p.device for p in get_params(optimizer) if p.is_cuda), None)
-        if gpu is not None and transport.uses_nccl:
-            transport.connect_neighbours(topology, gpu)
+        on_gpu = [p for p in get_params(optimizer) if p.is_cuda]
+        if on_gpu and transport.uses_nccl:
+            in_pairs = plan.averaging != "plain" or any(p.itemsize < 4 for p in on_gpu)
+            transport.connect_neighbours(topology, on_gpu[0].device, in_pairs)
     else:
         transport.prepare(topology)
 

@@ -28,7 +28,7 @@ from hf_decentral.sync.transport.link.channel import Channel
 from hf_decentral.sync.transport.link.core import Link
 from hf_decentral.sync.transport.lost import summarize_distributed_error
 from hf_decentral.sync.transport.messages import gather
-from hf_decentral.sync.transport.routes import choose_route, get_staged_backend
+from hf_decentral.sync.transport.routes import choose_route, get_distant_gloo_group, get_staged_backend
 from hf_decentral.sync.transport.tunnel import is_tunnelled
 from hf_decentral.utils import network
 
@@ -198,6 +198,7 @@ def create_and_track_process_groups[T](create_groups: Callable[[], T], owner: ob
     """
     earlier_groups = set(dist.distributed_c10d._world.pg_map)
     result = create_groups()
+    earlier_groups.add(get_distant_gloo_group())  # it serves every later training too
     groups = [ref(group) for group in dist.distributed_c10d._world.pg_map if group not in earlier_groups]
     _owned.append((ref(result if owner is None else owner), groups))
     return result

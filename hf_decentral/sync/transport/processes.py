@@ -228,20 +228,28 @@ class ProcessTransport:
                 if is_new and group[0] not in sharded_rounds.get(round.fingerprint, ()):
                     self._groups[group] = self._process_groups.new_group(group)
 
-    def connect_neighbours(self, topology: Topology, gpu: torch.device) -> None:
+    def connect_neighbours(self, topology: Topology, gpu: torch.device, in_pairs: bool) -> None:
         """Send a small message in each round of a prepared topology that repeats. Collective.
 
         NCCL connects a pair at its first message, which takes memory that training may have filled by then.
+
+        Args:
+            in_pairs: whether the members of a group also send to each other, since no All-Reduce can sum
+                their payloads.
         """
         for phase in topology.phases:
-            self.connect_neighbours(phase, gpu)
+            self.connect_neighbours(phase, gpu, in_pairs)
         if topology.period is None:
             return
         sent_bytes = self.sent_bytes
         sent_to = list(self.sent_to)
         payload = torch.zeros(1, self.workers, device=gpu)
         for round in {round.fingerprint: round for round in topology.rounds()}.values():
-            self.start(Send(round, payload), step=0, bucket=_CONNECTING_BUCKET).wait_for_transfer()
+            request = Send(round, payload)
+            self.start(request, 0, _CONNECTING_BUCKET).wait_for_transfer()
+            if in_pairs:
+                peers = self._find_round_peers(round)
+                self._start_point_to_point(request, peers, 0, _CONNECTING_BUCKET).wait_for_transfer()
         self.sent_bytes = sent_bytes
         self.sent_to = sent_to
 

@@ -19,8 +19,10 @@ from hf_decentral.sync.transport.layout import create_groups_and_get_own
 from hf_decentral.sync.transport.messages import gather
 from hf_decentral.sync.transport.places import assign_host_numbers, get_hostname_and_node_rank
 from hf_decentral.utils.launched import read_launch_info
+from hf_decentral.utils.log import PREFIX, format_seconds, print_status
 
 STAGED_BACKEND = "staged_gloo"
+KEEP_NCCL_VARIABLE = "HF_DECENTRAL_KEEP_NCCL"
 _NEAR_SECONDS = 0.003  # of a round trip; a step has up to 40 messages, each of which waits for half of one
 _SAMPLES = 16  # a busy machine answers late too, so a link is long only if none of these answers is quick
 
@@ -40,8 +42,14 @@ def choose_route(can_gloo_connect: Callable[[], bool]) -> None:
         return
     _distant[dist.group.WORLD] = None
     is_far = os.environ.get("LOCAL_RANK", "0") == "0" and _is_far_from_store()
-    places, are_far = zip(*gather((get_hostname_and_node_rank(), is_far)), strict=True)
-    if any(are_far) and len(set(places)) > 1 and can_gloo_connect():
+    local = get_hostname_and_node_rank(), is_far, os.environ.get(KEEP_NCCL_VARIABLE) == "1"
+    places, are_far, keep_nccl = zip(*gather(local), strict=True)
+    if any(are_far) and not any(keep_nccl) and len(set(places)) > 1 and can_gloo_connect():
+        if dist.get_rank() == 0:
+            print_status(
+                f"{PREFIX} The machines are at least {format_seconds(_NEAR_SECONDS)} apart, so gloo sends "
+                f"between them instead of NCCL. On a very fast link, try {KEEP_NCCL_VARIABLE}=1."
+            )
         register_staged_backend()
         group = create_groups_and_get_own([range(len(places))], None, "gloo")
         _distant[dist.group.WORLD] = _DistantMachines(assign_host_numbers(places), group)

@@ -207,9 +207,18 @@ def do_runs_in_turn(
         yield name, Ending(problem="it was out of time; raise --minutes")
 
 
-def interleave[T](jobs: Iterable[Generator[T | None]], lanes: int = 0) -> Iterator[T]:
-    """Run ``lanes`` jobs at a time, by default as many as the cores allow, and yield their results."""
-    lanes = lanes or max(1, len(list_cores()) // _CORES_PER_JOB)
+def count_lanes(gpu_gigabytes: float) -> int:
+    """Return how many jobs of this size the cores and the fullest GPU allow at a time."""
+    lanes = len(list_cores()) // _CORES_PER_JOB
+    with suppress(OSError, ValueError, subprocess.SubprocessError):  # not through CUDA, which might hang
+        query = ["nvidia-smi", "--query-gpu=memory.free", "--format=csv,noheader,nounits"]
+        free_mib = min(map(int, subprocess.check_output(query, text=True, timeout=20).split()))
+        lanes = min(lanes, int(free_mib * 2**20 / 1e9 / gpu_gigabytes))
+    return max(1, lanes)
+
+
+def interleave[T](jobs: Iterable[Generator[T | None]], lanes: int) -> Iterator[T]:
+    """Run ``lanes`` jobs at a time, and yield their results."""
     waiting = list(jobs)
     running: list[Generator[T | None]] = []
     with ExitStack() as stack:

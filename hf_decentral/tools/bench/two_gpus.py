@@ -18,7 +18,14 @@ from torch._C._distributed_c10d import TCPStore
 
 from hf_decentral.launch.cluster.store import serve_tcp_store
 from hf_decentral.launch.workers.environment import make_rank_variables
-from hf_decentral.tools.bench.gpu_nodes import Nodes, do_runs_in_turn, interleave, make_node_environment
+from hf_decentral.tools.bench.gpu_nodes import (
+    Nodes,
+    count_lanes,
+    do_runs_in_turn,
+    interleave,
+    make_node_environment,
+)
+from hf_decentral.tools.bench.settings import MODELS
 from hf_decentral.tools.bench.two_gpus_report import JOBS, STOPS, Outcome, Run, judge_ending
 from hf_decentral.utils.launched import FORWARD_REQUESTS, LaunchInfo
 from hf_decentral.utils.network import LOOPBACK, make_socket_ifname_vars
@@ -26,6 +33,7 @@ from hf_decentral.utils.network import LOOPBACK, make_socket_ifname_vars
 WORKER = ("-m", "hf_decentral.tools.bench.two_gpus_worker")
 _RUN_SHARE = 0.25  # of the time, for one run; the first run of its workers includes their imports
 _POLL_SECONDS = 0.05
+_TINY_JOB_GIGABYTES = 6  # of GPU memory, mostly for the CUDA contexts and NCCL buffers of four processes
 
 
 def _make_environment(rank: int, run: Run, port: int) -> dict[str, str]:
@@ -91,4 +99,6 @@ def train_all(runs: Sequence[Run], model: str, seconds: float, folder: Path) -> 
     """Do the runs within ``seconds``, and yield the outcome of each. ``folder`` gets the workers' logs."""
     deadline = time.monotonic() + seconds
     by_job = [[run for run in runs if run.job == job] for job in JOBS]
-    return interleave(_train_job(own, model, folder, _RUN_SHARE * seconds, deadline) for own in by_job if own)
+    jobs = (_train_job(own, model, folder, _RUN_SHARE * seconds, deadline) for own in by_job if own)
+    is_tiny = MODELS[model][:2] <= MODELS["gpt2-tiny"][:2]
+    return interleave(jobs, count_lanes(_TINY_JOB_GIGABYTES) if is_tiny else 1)

@@ -86,7 +86,7 @@ def resolve_checkpoint(
     resume_from = _reconcile_found_checkpoints(plugin, Path(output_dir), resume_from)
     is_auto = resume_from == "auto"
     rank = plugin.accelerator.process_index
-    wants_latest = resume_from in RESUME_LATEST and not (is_auto and Path(resume_from).is_dir())
+    wants_latest = resume_from in RESUME_LATEST
     named_folder = Path(resume_from).expanduser() if resume_from and not wants_latest else None
 
     # A resumed run may have been killed while it rewrote its checkpoint.
