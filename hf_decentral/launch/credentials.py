@@ -31,10 +31,11 @@ _SMALL_FILES_NAMES = re.compile(
 )
 # With the key's first characters, so that code which only names the header is no key.
 _KEY = re.compile(rb"PRIVATE KEY( BLOCK)?-----(\s|\\[rn])+([\w+/]{20}|[\w-]+: )|^PuTTY-User-Key-File")
+_DETECTORS: dict[str, type] = get_mapping_from_secret_type_to_class()
 # The scanner's patterns for the tokens of services. Its own search could send a token to its service.
 _SCANNED_TOKENS = [
     pattern
-    for name, detector in get_mapping_from_secret_type_to_class().items()
+    for name, detector in _DETECTORS.items()
     if issubclass(detector, RegexBasedDetector)
     and not name.startswith(("Basic Auth", "Private", "Public IP"))
     for pattern in cast("Sequence[re.Pattern[str]]", detector.denylist)

@@ -19,7 +19,7 @@ from hf_decentral.job.checkpoint.stock_files import ForeignFiles, StockFiles
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.job.config.strategy import GPUS
 from hf_decentral.sync.codecs.gradients.formats import PLAIN
-from hf_decentral.sync.handlers.base import SyncHandler
+from hf_decentral.sync.handlers.base import CurrentHandler, SyncHandler
 from hf_decentral.sync.replicas.initial_weights import replace_ddp_broadcast
 from hf_decentral.sync.transport.link_test import LinkBandwidth
 from hf_decentral.utils.combinations import BETWEEN_GPUS, ELASTIC, NOT_STOCK, make_refusal
@@ -46,6 +46,8 @@ class NodeBackend:
         obstacle: why ``method=auto`` leaves the job the stock job, as a noun phrase; empty if it need not.
         link: the bandwidth between the nodes, if that choice has measured it.
     """
+
+    _handler = CurrentHandler()
 
     files_class: type[StockFiles] = ForeignFiles
     has_full_weights = False

@@ -39,7 +39,7 @@ from hf_decentral.sync.allreduce.reducer.wrapper import (
     mark_as_gossiping,
 )
 from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
-from hf_decentral.sync.handlers.base import SyncHandler
+from hf_decentral.sync.handlers.base import CurrentHandler, SyncHandler
 from hf_decentral.sync.replicas.parameters import get_params
 from hf_decentral.sync.replicas.step_listeners import add_step_listener
 from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install_wrappers, wraps_method
@@ -59,6 +59,8 @@ class DDPSynchronizerPatches:
     A wrapper still averages its gradients after ``free_memory()``. No collective may depend on whether the
     model of an earlier training has been garbage-collected, since that can differ between workers.
     """
+
+    _handler = CurrentHandler()
 
     def __init__(
         self, accelerator: Accelerator, handler: SyncHandler, settings: Settings, backend: NodeBackend

@@ -22,7 +22,7 @@ from hf_decentral.plugin.devices import name_device
 from hf_decentral.plugin.global_batch import explain_unused_balance, refuse_same_batch_in_loop
 from hf_decentral.plugin.report import RunReport
 from hf_decentral.sync.codecs.gradients.formats import AUTO_FORMAT
-from hf_decentral.sync.handlers.base import SyncHandler
+from hf_decentral.sync.handlers.base import CurrentHandler, SyncHandler
 from hf_decentral.sync.handlers.state import Machines
 from hf_decentral.sync.replicas.configs import Description, describe_models
 from hf_decentral.sync.replicas.hyperparameters import describe_loop
@@ -45,6 +45,8 @@ class RunLifecycle:
     Args:
         accelerator: the one whose experiment trackers receive the report's metrics.
     """
+
+    handler = CurrentHandler()
 
     report_class = RunReport
     # This is True if another launch prints for the run, and this launch's output is shown beside it.

@@ -15,7 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from hf_decentral.errors import ParameterError
-from hf_decentral.sync.handlers.base import SyncHandler
+from hf_decentral.sync.handlers.base import CurrentHandler, SyncHandler
 from hf_decentral.sync.replicas.backward import add_backward_listener, find_parameters_in_graph
 from hf_decentral.sync.replicas.initial_weights import synchronize_over_transport
 from hf_decentral.sync.replicas.parameters import get_params
@@ -30,6 +30,8 @@ class OutsideWeights:
     Args:
         shares_batch: whether several workers share the batch of one.
     """
+
+    _handler = CurrentHandler()
 
     def __init__(self, handler: SyncHandler, shares_batch: bool) -> None:
         self._handler = handler

@@ -63,7 +63,6 @@ if TYPE_CHECKING:
     from hf_decentral.plugin.report.run_report import RunReport
     from hf_decentral.sync.gossip import Gossip
     from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
-    from hf_decentral.sync.handlers.gossip import GossipHandler
 
 # The attribute in which an Accelerator holds its plugin.
 _PLUGIN = "_hf_decentral_plugin"
@@ -262,16 +261,17 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
 
         From then on the run is one with ``topology="auto"`` that has chosen ``averaging``.
         """
-        handler = self._handler
-        models = handler.models
-        cast("AllReduceHandler", handler).stop_averaging()
+        earlier = cast("AllReduceHandler", self._handler)
+        models = earlier.models
+        earlier.stop_averaging()
 
         sources = dict(self.settings.sources) | {"averaging": "default"}
         self.settings = replace(self.settings, topology=AUTO, averaging=PLAIN, sources=tuple(sources.items()))
-        config = replace(handler.config, averaging=PLAIN)
-        gossip = make_handler(self.settings, self._strategy, config, self._get_gossip_options, False)
-        cast("GossipHandler", gossip).take_over(handler)
-        handler.group_node_processes_into_one_worker(model)
+        config = replace(earlier.config, averaging=PLAIN)
+        self._handler = make_handler(self.settings, self._strategy, config, self._get_gossip_options, False)
+        self._handler.continue_from(earlier)
+        self.report.follow_handler(self._handler)
+        self._handler.group_node_processes_into_one_worker(model)
 
         chooser = self._install_topology_chooser(self.accelerator)
         chooser.begin_with_stream(averaging)

@@ -23,6 +23,7 @@ from hf_decentral.job.checkpoint.snapshot import clone_state_dict, get_full_stat
 from hf_decentral.plugin.backend import NodeBackend
 from hf_decentral.plugin.lifecycle import RunLifecycle
 from hf_decentral.sync.gossip.registry import find_gossip_handle, list_gossip_handles
+from hf_decentral.sync.handlers.base import CurrentHandler
 from hf_decentral.sync.replicas.parameters import count_trained_bytes, find_trained_models
 from hf_decentral.sync.replicas.step_listeners import add_step_listener
 from hf_decentral.sync.replicas.steps import is_nested_step
@@ -47,6 +48,8 @@ CHECKPOINT_METHODS = "save_state", "load_state"
 
 class BackwardAndReportPatches:
     """Notifies the handler and the report of an Accelerator's backward passes and the end of training."""
+
+    _handler = CurrentHandler()
 
     def __init__(self, accelerator: Accelerator, lifecycle: RunLifecycle) -> None:
         self._accelerator = accelerator
@@ -100,6 +103,8 @@ class PrepareAndSavePatches:
         check_agreement: a function that raises unless all workers have the same settings.
         auto: the chooser for ``topology="auto"``; None for other topologies.
     """
+
+    _handler = CurrentHandler()
 
     def __init__(
         self,

@@ -41,7 +41,7 @@ from hf_decentral.job.balance.shares import (
 from hf_decentral.job.balance.speed import ComputeTimer, Duration, WorkerTimes
 from hf_decentral.job.balance.token_sharing import LengthReport, Phase, TokenSharing
 from hf_decentral.job.checkpoint.disks import Gather
-from hf_decentral.sync.handlers.base import SyncHandler
+from hf_decentral.sync.handlers.base import CurrentHandler, SyncHandler
 
 _EARLY_GOSSIP_REVIEWS = (4, 8)
 _GOSSIP_REVIEW_EVERY = 16
@@ -97,6 +97,8 @@ class RowAgreement:
         fixed_speeds: a speed for each of the run's workers; 0 for all if they are to be measured.
         find_padding_rule: None if steps must not be shared by tokens.
     """
+
+    _handler = CurrentHandler()
 
     def __init__(
         self,

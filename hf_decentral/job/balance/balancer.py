@@ -32,7 +32,7 @@ from hf_decentral.job.balance.losses import EQUAL_PASSES, LabelCounter, SplitRul
 from hf_decentral.job.balance.reader import GlobalBatch, GlobalBatchReader, Pass
 from hf_decentral.job.balance.shares import LossReduction, RowRange, list_whole_ranges
 from hf_decentral.job.checkpoint.disks import Gather
-from hf_decentral.sync.handlers.base import SyncHandler
+from hf_decentral.sync.handlers.base import CurrentHandler, SyncHandler
 from hf_decentral.utils.patching import temporarily_set_attributes
 
 
@@ -85,6 +85,8 @@ class BatchBalancer:
     Attributes:
         labels_by_worker: the labels that each live worker had in the last gather.
     """
+
+    _handler = CurrentHandler()
 
     def __init__(
         self,

@@ -17,7 +17,7 @@ from hf_decentral.job.checkpoint import snapshot
 from hf_decentral.job.checkpoint.folder import LAYOUT, SHARDS, read_manifest
 from hf_decentral.job.checkpoint.model_saves import SHARDING
 from hf_decentral.job.checkpoint.snapshot import State
-from hf_decentral.sync.handlers.base import SyncHandler
+from hf_decentral.sync.handlers.base import CurrentHandler, SyncHandler
 from hf_decentral.sync.replicas.parameters import get_params
 from hf_decentral.utils.shard_reads import read_local_state
 
@@ -35,6 +35,8 @@ class StockFiles:
         has_master_weights: whether the optimizer keeps float32 weights and moments for any model.
         layout: the library's settings and names, as of the last :meth:`record_sharding_layout`.
     """
+
+    _handler = CurrentHandler()
 
     optimizer_names: tuple[str, ...] = ("optimizer.pt",)
     reads_worker_files = True

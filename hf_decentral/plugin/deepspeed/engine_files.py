@@ -23,7 +23,7 @@ from hf_decentral.job.checkpoint.switch import Method, Switch, convert_loaded_st
 from hf_decentral.plugin.deepspeed.nodes import NodeGroups
 from hf_decentral.plugin.deepspeed.stock_checkpoint import StockCheckpoint
 from hf_decentral.sync.gossip.reads.patches import use_local_weights
-from hf_decentral.sync.handlers.base import SyncHandler
+from hf_decentral.sync.handlers.base import CurrentHandler, SyncHandler
 from hf_decentral.utils.combinations import REFUSED, ZERO
 
 _LAYOUT = "nodes.txt"
@@ -45,6 +45,8 @@ class EngineFiles:
     Attributes:
         optimizer: the engine's ``ZeroOptimizer``, if it trains.
     """
+
+    _handler = CurrentHandler()
 
     def __init__(self, engine: Any, groups: NodeGroups, handler: SyncHandler) -> None:
         self._engine = engine

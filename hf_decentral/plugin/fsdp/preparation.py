@@ -20,7 +20,7 @@ from hf_decentral.errors import ParameterError
 from hf_decentral.job.checkpoint.snapshot import gather_tensor, shard_like_dtensor
 from hf_decentral.plugin.fsdp.conversion import convert_wrap_policy
 from hf_decentral.plugin.fsdp.whole_weights import WholeWeights
-from hf_decentral.sync.handlers.base import SyncHandler
+from hf_decentral.sync.handlers.base import CurrentHandler, SyncHandler
 from hf_decentral.sync.replicas.parameters import (
     find_fsdp_modules,
     get_params,
@@ -40,6 +40,8 @@ class Fsdp1Preparation:
 
     Under FSDP2, Accelerate wants one model with its optimizer in each call of ``prepare``.
     """
+
+    _handler = CurrentHandler()
 
     def __init__(self, accelerator: Accelerator, handler: SyncHandler) -> None:
         self._accelerator = accelerator

@@ -26,7 +26,7 @@ from hf_decentral.sync.allreduce.reducer.sharded import (
     list_fsdp_groups,
     list_gathered_parameters,
 )
-from hf_decentral.sync.handlers.base import SyncHandler
+from hf_decentral.sync.handlers.base import CurrentHandler, SyncHandler
 from hf_decentral.sync.replicas.backward import add_backward_listener, find_parameters_in_graph
 from hf_decentral.sync.transport import messages
 from hf_decentral.sync.transport.interception import leave_collectives_to_torch
@@ -36,6 +36,8 @@ from hf_decentral.utils.wrappers import unwrap_compiled
 
 class UnusedParameters:
     """Takes part in each backward pass of an Accelerator's sharded models."""
+
+    _handler = CurrentHandler()
 
     def __init__(self, accelerator: Accelerator, handler: SyncHandler) -> None:
         self._accelerator = accelerator

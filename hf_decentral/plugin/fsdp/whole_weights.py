@@ -21,7 +21,7 @@ from hf_decentral.errors import CheckpointError
 from hf_decentral.job.checkpoint.snapshot import State, clone_state_dict, gather_tensor, gather_tensors
 from hf_decentral.plugin.fsdp.files import shard_loaded_weights
 from hf_decentral.plugin.fsdp.summoning import SummonedParameters
-from hf_decentral.sync.handlers.base import SyncHandler
+from hf_decentral.sync.handlers.base import CurrentHandler, SyncHandler
 from hf_decentral.sync.replicas.parameters import find_fsdp_modules, reshard_fsdp_modules
 from hf_decentral.utils.method_wrappers import Method
 from hf_decentral.utils.shard_reads import wants_shards
@@ -36,6 +36,8 @@ class WholeWeights:
     Args:
         layers: the names of the classes that FSDP1 would have wrapped.
     """
+
+    _handler = CurrentHandler()
 
     def __init__(self, model: nn.Module, handler: SyncHandler, layers: Collection[str]) -> None:
         self._model = model

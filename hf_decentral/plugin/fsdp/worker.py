@@ -18,13 +18,15 @@ from hf_decentral.plugin.fsdp.conversion import was_fsdp1
 from hf_decentral.plugin.fsdp.mesh import NodeParallelism
 from hf_decentral.plugin.fsdp.preparation import Fsdp1Preparation
 from hf_decentral.plugin.fsdp.unused import UnusedParameters
-from hf_decentral.sync.handlers.base import SyncHandler
+from hf_decentral.sync.handlers.base import CurrentHandler, SyncHandler
 from hf_decentral.sync.replicas.parameters import get_params
 from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install_wrappers, wraps_method
 
 
 class ShardedWorker:
     """Adapts an Accelerator whose workers FSDP2 shards, under gossip or compression."""
+
+    _handler = CurrentHandler()
 
     def __init__(self, accelerator: Accelerator, handler: SyncHandler, settings: Settings) -> None:
         self._accelerator = accelerator

@@ -103,6 +103,10 @@ class RunRecord:
         # There is no such job under our launcher, or for a one-GPU script (same_batch).
         return not (is_under_our_launcher() or self.settings.same_batch)
 
+    def follow_handler(self, handler: SyncHandler) -> None:
+        """Read the handler that has replaced the run's first one."""
+        self._handler = weakref.ref(handler)
+
     def follow_method(self, settings: Settings) -> None:
         """Follow a handler that has turned into the stock job or into gossip. The job's clock keeps running.
 

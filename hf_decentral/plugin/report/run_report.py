@@ -85,6 +85,11 @@ class RunReport:
         self._has_advised = False
         self._metrics_and_text: tuple[Figures, str] | None = None
 
+    def follow_handler(self, handler: SyncHandler) -> None:
+        """Read the handler that has replaced the run's first one."""
+        self._handler = weakref.ref(handler)
+        self.record.follow_handler(handler)
+
     @property
     def _is_reporting_rank(self) -> bool:
         return self._state.machines.is_reporter

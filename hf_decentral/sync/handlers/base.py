@@ -68,6 +68,8 @@ class SyncHandler:
     """The processes that average their gradients with this one by DDP, and gossip as one worker."""
     one_model: OneModel | None = None
     """Gives a script that reads its model the workers' mean; None unless several workers gossip."""
+    successor: SyncHandler | None = None
+    """The handler that has replaced this one, once ``method=auto`` has turned to gossip."""
 
     def __init__(self, config: SyncConfig) -> None:
         self.config = config
@@ -94,6 +96,17 @@ class SyncHandler:
         self.checkpoints = CheckpointSupport(self)
         self.look_ahead = LookAheadOffsets(self)
         self.streams = Streams(self)
+
+    def continue_from(self, earlier: SyncHandler) -> None:
+        """Take over a run's state, counters and connections from a handler that has no models left."""
+        self.state = earlier.state
+        self.tally = earlier.tally
+        self.has_full_weights = earlier.has_full_weights
+        self.save_on_signal = earlier.save_on_signal
+        self.traffic.continue_from(earlier.traffic)
+        self.messages = earlier.messages
+        self.messages.handler = self
+        earlier.successor = self
 
     @property
     def uses_stock_all_reduce(self) -> bool:
@@ -328,3 +341,17 @@ class SyncHandler:
             if isinstance(handle.transport, ProcessTransport):
                 return handle.transport
         return self.messages.transport_if_open
+
+
+class CurrentHandler:
+    """An attribute for objects that outlive a handler. It gives the handler's successor, if it has one."""
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        self._name = name
+
+    def __set__(self, holder: object, handler: SyncHandler) -> None:
+        vars(holder)[self._name] = handler
+
+    def __get__(self, holder: object, owner: type) -> SyncHandler:
+        handler: SyncHandler = vars(holder)[self._name]
+        return handler.successor or handler

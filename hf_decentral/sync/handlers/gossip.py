@@ -19,12 +19,10 @@ from hf_decentral.sync.gossip.handle import Gossip
 from hf_decentral.sync.gossip.reads.model import OneModel
 from hf_decentral.sync.gossip.reads.patches import use_local_weights
 from hf_decentral.sync.gossip.reads.rounds import open_read_rounds
-from hf_decentral.sync.gossip.stream.streams import Streams
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.handlers.config import SyncConfig
 from hf_decentral.sync.handlers.earlier_trainings import free_earlier_trainings
 from hf_decentral.sync.handlers.gathered_loss import watch_for_gathered_loss
-from hf_decentral.sync.handlers.parts.traffic import Traffic
 from hf_decentral.sync.handlers.skipped_steps import skipped_steps
 from hf_decentral.sync.replicas.initial_weights import get_named_tensors, synchronize_over_transport
 from hf_decentral.sync.replicas.local_tensors import is_worker_local
@@ -33,8 +31,6 @@ from hf_decentral.sync.replicas.parameters import find_trained_models
 # An optimizer in this set already gossips, so preparing it again skips decentralize(). That call refuses any
 # other optimizer that already gossips, such as one that the script has set up.
 _decentralized_optimizers: weakref.WeakSet[Optimizer] = weakref.WeakSet()
-
-_KEPT_BY_TAKE_OVER = "state", "tally", "messages", "has_full_weights", "save_on_signal"
 
 
 class GossipHandler(SyncHandler):
@@ -52,21 +48,6 @@ class GossipHandler(SyncHandler):
         self._get_extra_options = options
         # FSDP2 shards a model without prepare_model(), and shows other parameters after a forward pass.
         self.sharded_models: list[nn.Module] = []
-
-    def take_over(self, earlier: SyncHandler) -> None:
-        """Turn another method's handler, which has no models left, into this new one.
-
-        Many objects hold a run's handler, so that object stays, and keeps the run's state and counters.
-        """
-        traffic = Traffic(earlier)
-        traffic.continue_from(earlier.traffic)
-        kept = {name: getattr(earlier, name) for name in _KEPT_BY_TAKE_OVER}
-        vars(earlier).clear()
-        vars(earlier).update(vars(self) | kept, traffic=traffic)
-        earlier.__class__ = type(self)
-        for part in (earlier.ddp, earlier.checkpoints, earlier.look_ahead):
-            part.handler = earlier
-        earlier.streams = Streams(earlier)
 
     def prepare_optimizer(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> None:
         """Make an optimizer gossip with its neighbours; do nothing if it trains none of the prepared
