@@ -6,16 +6,9 @@ import codecs
 import os
 import re
 from collections.abc import Sequence
+from functools import cache
 from itertools import pairwise
 from pathlib import Path
-from typing import cast
-
-from detect_secrets.core.plugins.util import get_mapping_from_secret_type_to_class
-from detect_secrets.filters import heuristic
-from detect_secrets.plugins.base import RegexBasedDetector
-from detect_secrets.plugins.basic_auth import BasicAuthDetector
-from detect_secrets.plugins.keyword import REGEX_BY_FILETYPE, KeywordDetector
-from detect_secrets.util.filetype import determine_file_type
 
 _COPY = re.compile(
     r" \(\d+\)| - copy| copy|\.(bak|old|orig)$|(?<=\.txt)\.txt$|~$"
@@ -31,22 +24,14 @@ _SMALL_FILES_NAMES = re.compile(
 )
 # With the key's first characters, so that code which only names the header is no key.
 _KEY = re.compile(rb"PRIVATE KEY( BLOCK)?-----(\s|\\[rn])+([\w+/]{20}|[\w-]+: )|^PuTTY-User-Key-File")
-_DETECTORS: dict[str, type] = get_mapping_from_secret_type_to_class()
-# The scanner's patterns for the tokens of services. Its own search could send a token to its service.
-_SCANNED_TOKENS = [
-    pattern
-    for name, detector in _DETECTORS.items()
-    if issubclass(detector, RegexBasedDetector)
-    and not name.startswith(("Basic Auth", "Private", "Public IP"))
-    for pattern in cast("Sequence[re.Pattern[str]]", detector.denylist)
-]
-# The services that it lacks. In JSON, a line begins after the letter of "\n".
+# The services that detect-secrets lacks. In JSON, a line begins after the letter of "\n".
 _TOKEN = re.compile(
     r"(?:\b|(?<=\\n))(?:(?:hf_|api_org_|gsk_|rpa_|KGAT_)([A-Za-z0-9]{32,})\b"
     r"|(?:sk-|AIza|github_pat_|wandb_v1_)([\w-]{32,}))"
 )
 # Keys without a prefix, as wandb's, are known only by what stands before them.
 _NAMED_KEY = re.compile(r"(?i)(?:api[-_]?key|login\(key|wandb login)[\\\"' :=]{1,6}([0-9a-f]{32,})\b")
+_NO_TOKENS = ("Basic Auth", "Private Key", "Public IP")  # among the scanner's kinds of secret
 _NEAR_PASSWORD = re.compile(r"(?i)(?:pass|pwd|secret|key|://)(?=([^\n]{0,200}))")
 _LONG_WORD = re.compile(rb"[\w+/=-]{20,}")
 _ONLY_KEY = re.compile(rb"(?=.*\d)(?=.*[A-Za-z])[\w+/-]{32,200}=*")
@@ -115,6 +100,11 @@ def is_credential(path: str | Path) -> bool:
 
 def _holds_password(content: bytes, file_name: str) -> bool:
     """Return whether a text assigns a password or key to a name, or has a URL with one."""
+    from detect_secrets.filters import heuristic
+    from detect_secrets.plugins.basic_auth import BasicAuthDetector
+    from detect_secrets.plugins.keyword import REGEX_BY_FILETYPE, KeywordDetector
+    from detect_secrets.util.filetype import determine_file_type
+
     # A notebook is JSON, which escapes the quotes of its code.
     text = content.decode("latin-1").replace('\\"', '"')
     patterns = REGEX_BY_FILETYPE.get(determine_file_type(file_name))
@@ -125,7 +115,7 @@ def _holds_password(content: bytes, file_name: str) -> bool:
         values = list(BasicAuthDetector().analyze_string(line))
         if not heuristic.is_indirect_reference(line):  # as in password = os.environ["PASSWORD"]
             values += KeywordDetector().analyze_string(line, patterns)
-        if any(map(_may_be_password, values)):
+        if any(_may_be_password(value) and not heuristic.is_templated_secret(value) for value in values):
             return True
     return False
 
@@ -133,7 +123,7 @@ def _holds_password(content: bytes, file_name: str) -> bool:
 def _may_be_password(value: str) -> bool:
     """Return whether a value is neither a placeholder, nor a sentence or a path."""
     value = value.partition(" #")[0].strip()
-    if _HARMLESS_VALUES.fullmatch(value) or heuristic.is_templated_secret(value):
+    if _HARMLESS_VALUES.fullmatch(value):
         return False
     is_text = " " in value or value.lower().startswith(("/", "./", "~", "{", "your"))
     return not is_text and len(value) > 3 and len(set(value)) > 1
@@ -146,15 +136,27 @@ def _belies_name(name: str, text: bytes) -> bool:
     return name.startswith("token.") or ("_secret." in name and bool(_SENTENCES.fullmatch(text)))
 
 
+@cache
+def _list_scanners_patterns() -> list[re.Pattern[str]]:
+    """Return detect-secrets' patterns for tokens. Its own search could send a token to its service."""
+    from detect_secrets.core.plugins.util import get_mapping_from_secret_type_to_class  # which takes a while
+
+    detectors: dict[str, type] = get_mapping_from_secret_type_to_class()
+    of_tokens = [kind for name, kind in detectors.items() if not name.startswith(_NO_TOKENS)]
+    return [pattern for kind in of_tokens for pattern in getattr(kind, "denylist", ())]
+
+
 def holds_token(text: bytes) -> bool:
     """Return whether a text holds the token of a well-known service."""
     # The patterns are slow, and few lines have a word that is long enough.
     long_word = b"a" * _LONGER_THAN_A_WORD
     lines = [line for line in text.split(b"\n") if long_word in line.translate(_ALPHANUMERIC_TO_A)]
+    if not lines:
+        return False
     joined = b"\n".join(lines).decode("latin-1")
     found = [match[match.lastindex or 0] for own in (_TOKEN, _NAMED_KEY) for match in own.finditer(joined)]
     without_blobs = _BLOB.sub("", joined)
-    found += [match[0] for pattern in _SCANNED_TOKENS for match in pattern.finditer(without_blobs)]
+    found += [match[0] for pattern in _list_scanners_patterns() for match in pattern.finditer(without_blobs)]
     return any(_is_random(token) and not token.endswith("EXAMPLE") for token in found)
 
 

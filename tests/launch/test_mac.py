@@ -22,7 +22,7 @@ from tests.launch.worker_scripts import TRAINS
 
 PYTHON = os.path.join(sys.prefix, "bin/python")
 MAC = """
-import ctypes, os, platform, psutil, sys, sysconfig
+import ctypes, os, platform, psutil, sys, sysconfig, urllib.request
 sysconfig.get_config_vars()
 sys.platform, platform.system, platform.machine = "darwin", lambda: "Darwin", lambda: "arm64"
 ctypes.CDLL = lambda name: object()
