@@ -41,6 +41,7 @@ from hf_decentral.utils.patching import temporarily_set_attributes
 from hf_decentral.utils.wrappers import unwrap_compiled
 
 if TYPE_CHECKING:
+    from hf_decentral.plugin.arrivals import Arrivals
     from hf_decentral.plugin.auto import TopologyChooser
 
 CHECKPOINT_METHODS = "save_state", "load_state"
@@ -125,6 +126,7 @@ class PrepareAndSavePatches:
         self._prepare_depth = 0  # The depth is above 0 while prepare() calls prepare_model() and the like.
         self._new_models: list[nn.Module] = []
         self._saves_average = True
+        self._arrivals: Arrivals | None = None
 
     def install(self) -> None:
         """Wrap the Accelerator's methods. The Accelerator then keeps this object alive."""
@@ -137,6 +139,9 @@ class PrepareAndSavePatches:
             self._install_for_gossip()
 
     def _install_for_gossip(self) -> None:
+        from hf_decentral.plugin.arrivals import Arrivals  # only gossip needs it
+
+        self._arrivals = Arrivals(self._handler)
         install_wrappers(self._accelerator, self._wait_for_everyone, _no_sync, self._join_uneven_inputs)
         add_step_listener(self)
 
@@ -230,6 +235,8 @@ class PrepareAndSavePatches:
             # If the model is compiled, the handler may already know the DDP wrapper inside it.
             if unwrap_compiled(model) not in map(unwrap_compiled, self._handler.models):
                 self._handler.prepare_model(model)
+        if self._arrivals is not None:
+            self._arrivals.watch_loaders()
 
     def _register_optimizer_with_handler(self, optimizer: Optimizer) -> bool:
         """Register an optimizer with the synchronization handler; return True if this made it gossip."""
@@ -370,8 +377,8 @@ class PrepareAndSavePatches:
         rates = [group.get("lr") for optimizer in handler.optimizers for group in optimizer.param_groups]
         if not is_link_slow or any(handler.gather(all(rate == 0 for rate in rates))):
             self._average_parameters()
-        elif handler.one_model is not None:
-            handler.one_model.read_at_barrier()
+        elif self._arrivals is not None:
+            self._arrivals.read_at_barrier()
 
     @wraps_method(AcceleratorLayer.PLUGIN, "join_uneven_inputs")
     def _join_uneven_inputs(self, original: Method, *args: Any, **kwargs: Any) -> NoReturn:

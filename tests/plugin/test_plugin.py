@@ -25,6 +25,7 @@ def _replicas(rank: int, folder: str) -> dict[str, Any]:
     r = Run("ring")
     first = r.state()
     r.train(7)
+    gossip(r.optimizer).restore_local_weights()  # the epoch's end has brought the mean
     distance, mine = r.plugin.distance(), r.state()
     with r.plugin.averaged(r.model) as held:
         assert held is r.model

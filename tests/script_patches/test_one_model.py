@@ -8,7 +8,11 @@ import io
 import itertools
 import os
 import random
+import signal
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -27,6 +31,8 @@ from hf_decentral import (
     DecentralizedTrainingArguments,
 )
 from hf_decentral.errors import PeerLost
+from hf_decentral.sync.gossip.reads.rounds import ReadRounds
+from hf_decentral.sync.replicas.deferred import weight_views
 from tests.plugin.loops import accelerator
 from tests.processes import outcomes, run
 
@@ -65,7 +71,7 @@ def build_model(state=None):
         model = GPT2LMHeadModel(GPT2Config(**sizes, bos_token_id=0, eos_token_id=None, pad_token_id=0))
     model.loss_type = "ForCausalLM"
     if state is not None:
-        model.load_state_dict(state, strict=False)
+        model.load_state_dict({name.removeprefix("_orig_mod."): x for name, x in state.items()}, strict=False)
     return model
 
 
@@ -106,7 +112,7 @@ READS = {
 def write_by_load(model, weights):
     source = build_model()
     torch.nn.utils.vector_to_parameters(weights.clone(), source.parameters())
-    model.load_state_dict(source.state_dict())
+    getattr(model, "_orig_mod", model).load_state_dict(source.state_dict())
 
 
 def write_by_data(model, weights):
@@ -125,6 +131,9 @@ class Script(NamedTuple):
     read: str
     write: str
     undoes_write: bool  # as after the evaluation of a moving average
+    company: str = "none"  # a thread that copies the weights all the time, or a signal's handler that reads
+    is_compiled: bool = False  # this and the next concern loops
+    has_side_group: bool = False
 
 
 def draw_scripts(seed):
@@ -137,6 +146,7 @@ def draw_scripts(seed):
         return dealt
 
     fields = METHODS, PLACES, WHO, READS, ["nothing", *WRITES], (False, True)
+    fields += ("none", "thread", "signal"), (False, True), (False, True)
     scripts = map(Script, *map(deal, fields))
     # Under DDP too, training cannot continue from a write that only some workers keep.
     return [script._replace(undoes_write=script.undoes_write or script.who != "all") for script in scripts]
@@ -171,10 +181,46 @@ class Actor(TrainerCallback):
         own = flatten(model)
         if write:
             write(model, make_written_weights(dist.get_rank()))
-        self.seen = READS[script.read](model, partial(self._save, save))
+        with self._interrupt_rounds(model) as seen_by_handler:
+            self.seen = READS[script.read](model, partial(self._save, save))
+        assert all(torch.equal(other, self.seen) for other in seen_by_handler)
         assert torch.equal(READS["state_dict"](model, None), self.seen)
         if write and script.undoes_write:
             write(model, own)
+
+    @contextmanager
+    def _interrupt_rounds(self, model):
+        """Have a signal arrive in the middle of each round that the script runs, and its handler read."""
+        seen = []
+        answer = ReadRounds._answer
+
+        def signal_and_answer(*args):
+            if self.script.company == "signal" and threading.current_thread() is threading.main_thread():
+                signal.raise_signal(signal.SIGUSR2)
+            answer(*args)
+
+        previous = signal.signal(signal.SIGUSR2, lambda *_: seen.append(READS["state_dict"](model, None)))
+        with patch.object(ReadRounds, "_answer", signal_and_answer):
+            yield seen
+        signal.signal(signal.SIGUSR2, previous)
+
+    @contextmanager
+    def copy_in_thread(self, model):
+        """Check in another thread that a LayerNorm's weights, which begin as ones, are never near zero."""
+        has_ended = threading.Event()
+
+        def copy_weights():
+            while self.script.company == "thread" and not has_ended.wait(0.002):
+                assert model.transformer.ln_f.state_dict()["weight"].clone().min() > 0.5
+
+        with ThreadPoolExecutor(1) as thread:
+            copying = thread.submit(copy_weights)
+            try:
+                yield
+            finally:
+                has_ended.set()
+            copying.result()
+        weight_views.holders.clear()
 
     def _save(self, save):
         if not any(path.is_file() for path in self.folder.glob("saved/*")):
@@ -202,7 +248,8 @@ def run_trainer(actor, settings):
     }
     trainer.add_callback(type("Acts", (TrainerCallback,), events))
     trainer.remove_callback(PrinterCallback)
-    trainer.train()
+    with actor.copy_in_thread(trainer.model):
+        trainer.train()
     actor.act("after train()", trainer.model, trainer.save_model)
     trainer.plugin.gather(None)
 
@@ -211,26 +258,31 @@ def run_loop(actor, settings):
     own = accelerator()
     plugin = DecentralizedPlugin(**settings).attach(own)
     model = build_model()
-    prepared, optimizer = own.prepare(model, plugin.optimizer(model, lr=0.01))
-    assert type(prepared) is DistributedDataParallel and prepared.module is model
+    given = torch.compile(model, backend="eager") if actor.script.is_compiled else model
+    prepared, optimizer = own.prepare(given, plugin.optimizer(model, lr=0.01))
+    assert type(prepared) is DistributedDataParallel and prepared.module is given
+    group = dist.new_group(backend="gloo") if actor.script.has_side_group else None
     actor.record_steps(model, optimizer.optimizer)
-    act = partial(actor.act, model=model, save=partial(own.save_model, prepared))
-    for batch in torch.randint(16, (STEPS, 3, 2, 6))[:, own.process_index]:
-        own.backward(prepared(batch, labels=batch).loss)
-        optimizer.step()
-        optimizer.zero_grad()
-        act("inside an epoch")
-        if len(actor.weights) == STEP and "barrier" in actor.script.place:
-            act("before a barrier")
-            dist.barrier()
-            act("after a barrier")
+    act = partial(actor.act, model=given, save=partial(own.save_model, prepared))
+    with actor.copy_in_thread(model):
+        for batch in torch.randint(16, (STEPS, 3, 2, 6))[:, own.process_index]:
+            own.backward(prepared(batch, labels=batch).loss)
+            optimizer.step()
+            optimizer.zero_grad()
+            act("inside an epoch")
+            if len(actor.weights) == STEP and "barrier" in actor.script.place:
+                act("before a barrier")
+                dist.barrier(group)
+                act("after a barrier")
     act("after the loop")
-    dist.barrier()
+    dist.barrier(group)
     own.free_memory()
 
 
 def play(rank, scripts, folder):
     accelerator()  # which sets the variables of a launch
+    # Tracing would take many seconds. test_every_route.py traces a smaller model.
+    torch.compiler.set_stance("force_eager")
     results = []
     for number, script in enumerate(scripts):
         torch.manual_seed(0)

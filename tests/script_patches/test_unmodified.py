@@ -144,7 +144,7 @@ def test_a_script_keeps_its_own_plugin(tmp_path):
     source = LOOP.format(attach=attach, body="train('last'); record('end')")
     seen, log = launched(tmp_path, accelerate(write_cpu_config(tmp_path)), source)
     assert log.count("workers on 1 machine") == log.count("  waiting ") == 1 and "gossip on ring" in log
-    assert not torch.equal(seen[0]["end"], seen[1]["end"])
+    torch.testing.assert_close(seen[0]["end"], mean(seen, "last"))
 
 
 @pytest.mark.parametrize(

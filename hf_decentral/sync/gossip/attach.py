@@ -13,6 +13,7 @@ from torch.optim import Optimizer
 
 from hf_decentral.errors import LaunchError, ParameterError, SettingsError, out_of_range_error
 from hf_decentral.sync.gossip.averaging.rules import find_unused_rules
+from hf_decentral.sync.gossip.barriers import read_at_barriers
 from hf_decentral.sync.gossip.handle import Gossip
 from hf_decentral.sync.gossip.hooks import install_hooks
 from hf_decentral.sync.gossip.plan import GossipPlan, Order, assign_averaging_rules, make_gossip_plan
@@ -58,6 +59,7 @@ def decentralize[Opt: Optimizer](
     bucket_mb: float = 4.0,
     delay: int | None = None,
     mesh: DeviceMesh | None = None,
+    mean_at_barriers: bool = True,
 ) -> Opt:
     """Make an optimizer average its parameters with neighbours, overlapped with compute. Collective.
 
@@ -78,6 +80,7 @@ def decentralize[Opt: Optimizer](
         bucket_mb: size of a bucket of parameters, in megabytes.
         delay: local steps for which an exchange is in flight; by default 1 with ``"awc"``, else 0.
         mesh: with FSDP2, the axis of the device mesh that runs across the workers.
+        mean_at_barriers: let ``model`` hold the workers' mean from a ``barrier()`` until training continues.
 
     Raises:
         SettingsError, TopologyError, ParameterError: an argument is wrong, or the optimizer cannot be used.
@@ -95,6 +98,8 @@ def decentralize[Opt: Optimizer](
     list_settings = partial(_list_settings_workers_must_share, model=model)
     handle = build_and_check_ranks_agree(transport, build_handle, list_settings)
     _attach_gossip_to_optimizer(handle, model, guard)
+    if model is not None and mean_at_barriers:
+        read_at_barriers(handle, model)
     return optimizer
 
 

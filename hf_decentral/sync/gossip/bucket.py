@@ -17,7 +17,7 @@ from torch.autograd.profiler import record_function
 from hf_decentral.errors import ParameterError
 from hf_decentral.sync.gossip.averaging import Exchange, State
 from hf_decentral.sync.gossip.averaging.rules import get_tensor_averaging_rule_index
-from hf_decentral.sync.replicas.deferred import Averages, DeferredAverage
+from hf_decentral.sync.replicas.deferred import Averages, DeferredAverage, weight_views
 from hf_decentral.sync.replicas.parameters import (
     all_finite,
     count_ranks_holding_same_shard,
@@ -30,6 +30,11 @@ from hf_decentral.sync.transport.exchange import UnscaledSum
 MAX_BUCKETS = 32  # A large model gets larger buckets, so that no dtype needs more messages than this.
 _MAX_CACHED_ROUNDS = 8
 _ALIGN_BYTES = 64  # This is the size of a cache line, and of the widest vector register.
+_SIGNALS_OF_SCRIPTS = [
+    number
+    for number in signal.Signals
+    if number.name in ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2", "SIGALRM", "SIGXCPU")
+]
 _get_shape = attrgetter("shape")
 _get_dtype = attrgetter("dtype")
 
@@ -160,7 +165,6 @@ class Bucket:
         rule: the index of the per-parameter averaging rule that applies; 0 is the default method.
         layout: each parameter's offset in a row of ``flat_copy``, and its shape without the worker axis.
         transfer: the exchange in flight, or None.
-        holds_difference: whether the parameters lack what was sent, in the middle of applying an average.
     """
 
     def __init__(self, tied_groups: list[list[Tensor]], stacked_workers: int, shard_count: int = 1) -> None:
@@ -187,7 +191,6 @@ class Bucket:
         self._shape = (rows, row_length)
 
         self.transfer: BucketTransfer | None = None
-        self.holds_difference = False
         self._has_infinities = not all_finite([p.detach() for p in params])
         # AccumAdam can apply the average inside its update, unless a parameter is tied or has infinities.
         self.can_defer_average = not self._has_infinities and all(len(tied) == 1 for tied in tied_groups)
@@ -319,22 +322,29 @@ class Bucket:
         average``. A parameter that is unchanged since sending becomes exactly the average.
         """
         params = self._local_params
-        pairs = list(zip(params, self.flat_copy_views, strict=True)) if self._has_infinities else []
-        unchanged = [p == view for p, view in pairs]
+        views = self.flat_copy_views
+        unchanged = list(map(torch.eq, params, views)) if self._has_infinities else []
         with defer_interrupt():
-            self.holds_difference = True
-            torch._foreach_sub_(params, self.flat_copy_views)
+            weight_views.are_near_zero = True  # first, so that a new holder waits or is seen
+            if weight_views.holders:
+                weight_views.are_near_zero = False
+                results = list(torch._foreach_sub(params, views))
+            else:
+                results = params
+                torch._foreach_sub_(params, views)
             try:
                 transfer.result()
             finally:
                 # The send buffer now holds the average. After a failed exchange it still holds the sent
                 # weights, so adding it undoes the subtraction above.
-                torch._foreach_add_(params, self.flat_copy_views)
+                torch._foreach_add_(results, views)
                 # Infinite elements, as in an attention mask, became NaN above (inf - inf). So elements that
                 # are unchanged since sending are set to the average directly.
-                for (p, view), is_unchanged in zip(pairs, unchanged, strict=True):
-                    p.copy_(torch.where(is_unchanged, view, p))
-                self.holds_difference = False
+                for is_unchanged, view, result in zip(unchanged, views, results, strict=False):
+                    result.copy_(torch.where(is_unchanged, view, result))
+                if results is not params:
+                    torch._foreach_copy_(params, results)
+                weight_views.are_near_zero = False
 
 
 class ParameterBuckets(list[Bucket]):
@@ -446,3 +456,31 @@ def defer_interrupt() -> Iterator[None]:
         signal.signal(signal.SIGINT, previous_handler)
         if received_signals:
             signal.raise_signal(signal.SIGINT)
+
+
+@contextmanager
+def defer_signal_handlers() -> Iterator[None]:
+    """Delay the script's own signal handlers to the end of the block, since they may save the model.
+
+    Python's handler of Ctrl-C still interrupts a long wait, and this package's handlers only set a flag.
+    """
+    received: list[int] = []
+
+    def record(number: int, frame: object) -> None:
+        received.append(number)
+
+    record.never_raises = True  # type: ignore[attr-defined]
+    handlers = {}
+    if threading.current_thread() is threading.main_thread():
+        for number in _SIGNALS_OF_SCRIPTS:
+            handler = signal.getsignal(number)
+            is_of_script = callable(handler) and handler is not signal.default_int_handler
+            if is_of_script and not getattr(handler, "never_raises", False):
+                handlers[number] = signal.signal(number, record)
+    try:
+        yield
+    finally:
+        for number, handler in handlers.items():
+            signal.signal(number, handler)
+        for arrived in received:
+            signal.raise_signal(arrived)

@@ -229,6 +229,12 @@ def compute_checksums(tensors: Sequence[Tensor]) -> list[int]:
     return torch.stack([total.to(sums[0].device) for total in sums]).tolist()
 
 
+def map_checksums(tensors: Iterable[Tensor]) -> dict[Tensor, int]:
+    """Return the checksum of each distinct tensor."""
+    distinct = list(dict.fromkeys(tensors))
+    return dict(zip(distinct, compute_checksums(distinct), strict=True))
+
+
 def _sum_bit_patterns(tensor: Tensor) -> Tensor:
     """Weight each row and column by its place, so that reordering them changes the sum."""
     bits = tensor.view(_INT_BY_SIZE[tensor.itemsize])

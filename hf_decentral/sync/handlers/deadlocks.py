@@ -1,6 +1,7 @@
-"""End a loop whose workers wait for each other forever, because it has not counted a skipped step.
+"""End a loop whose workers wait for each other forever.
 
-After an empty turn, such a loop reaches its evaluation or its end one step later than the other workers'.
+One worker may leave the loop alone, since the norm of its own gradient is infinite. Or a loop that does not
+count a skipped step reaches its evaluation or its end one step later than the other workers'.
 A long wait alone proves nothing, since a link may be slow or a worker may evaluate alone. So a process stops
 only if it waits for something that another has not begun, while that one is in a collective that needs it.
 """
@@ -22,7 +23,7 @@ import torch.distributed as dist
 from hf_decentral.errors import MismatchError
 
 logger = logging.getLogger(__name__)
-_PERIOD_SECONDS = 8.0  # a deadlock is certain after three or four
+_PERIOD_SECONDS = 2.0  # a deadlock is certain after three or four
 _JOIN_SECONDS = 1.0  # the store of a lost host may block the thread
 
 
@@ -79,7 +80,7 @@ class Status(NamedTuple):
 
 
 class DeadlockWatch(threading.Thread):
-    """Publishes this process's status while it does not change, and compares it after an empty turn.
+    """Publishes this process's status while it does not change, and compares it with the others'.
 
     Args:
         read_status: returns the present status, or None between trainings.
@@ -115,33 +116,47 @@ class DeadlockWatch(threading.Thread):
             return
         store = dist.distributed_c10d._get_default_store()
         store.set(f"{own.run}/stalled/{dist.get_rank()}", json.dumps([time.time(), own]))
+        awaits_round = any(exchanges.awaited_round >= 0 for exchanges in own.exchanges.values())
+        if not (own.skipped_step or awaits_round):
+            return
         for rank in range(dist.get_world_size()):
             key = f"{own.run}/stalled/{rank}"
-            if own.skipped_step and store.check([key]):
+            if store.check([key]):
                 self._compare(own, rank, store.get(key))
 
     def _compare(self, own: Status, rank: int, text: bytes) -> None:
         published_at, fields = json.loads(text)
         other = Status(*fields)
         other = other._replace(exchanges={key: Exchanges(*item) for key, item in other.exchanges.items()})
-        if not own.is_deadlocked_with(other):
+        # A call of ours that one worker makes alone has a deadline, and an error that says more.
+        is_of_loop = own.skipped_step or own.waits_for_unsent_round(other)
+        if not (is_of_loop and own.is_deadlocked_with(other)):
             self._suspects.pop(rank, None)
             return
         # A status stays in the store when its process continues, so only a renewed one counts.
         first_published_at, first = self._suspects.get(rank, (published_at, other))
         self._suspects[rank] = published_at, other
         if published_at != first_published_at and other == first and self._read_status() == own:
-            _exit_with_error(own.skipped_step, rank)
+            _exit_with_error(own, other, rank)
 
 
-def _exit_with_error(skipped_step: int, other_rank: int) -> None:
+def _exit_with_error(own: Status, other: Status, other_rank: int) -> None:
     """End the process, since no exception can reach a thread that waits in torch's collective."""
-    error = MismatchError(
-        f"process {dist.get_rank()} has skipped step {skipped_step}, which others took, and now it and "
-        f"process {other_rank} wait for each other at different points of the loop",
-        "all workers log, evaluate, save and stop after the same batches",
-        "count skipped steps too: put only optimizer.step() under the condition, instead of using continue",
+    rank = dist.get_rank()
+    skipper = rank if own.skipped_step else other_rank
+    skipped_step = own.skipped_step or other.skipped_step
+    problem = f"process {rank} and process {other_rank} wait for each other at different points of the loop"
+    advice = (
+        "under gossip each worker has its own gradient and weights, so stop with accelerator.set_trigger() "
+        "and check_trigger(), which all workers see, or use `method: compression`"
     )
+    if skipped_step:
+        problem += f"; process {skipper} has skipped step {skipped_step}, which others took"
+        advice += (
+            ". Count skipped steps too: put only optimizer.step() under the condition, instead of using "
+            "continue"
+        )
+    error = MismatchError(problem, "all workers log, evaluate, save and stop after the same batches", advice)
     logger.error("%s", error)
     with suppress(AttributeError, OSError, ValueError):
         sys.stdout.flush()  # a job's log would lose what the script has printed

@@ -92,6 +92,7 @@ class GossipHandler(SyncHandler):
         options["averaging"] = rules.drop_rules_meant_for_other_models(
             options["averaging"], model, all_models
         )
+        options["mean_at_barriers"] = False  # OneModel serves the reads
         return options
 
     def _start_tracking_skipped_optimizer_steps(

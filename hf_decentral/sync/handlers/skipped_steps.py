@@ -216,6 +216,8 @@ class SkippedSteps:
             self.catch_up_before_collective(is_script_collective=True)
             if self._is_active and name.lstrip("_").startswith(_BLOCKING_COLLECTIVES):
                 self._world_collectives += 1
+        elif "barrier" in name and self._is_active and group.size() == dist.get_world_size():
+            self._world_collectives += 1
 
     def _read_status(self) -> Status | None:
         optimizers = list(self._optimizers.values())

@@ -6,6 +6,10 @@ Averaging, updating and copying for the next exchange then read a parameter from
 
 from __future__ import annotations
 
+import threading
+import time
+import weakref
+from collections import OrderedDict
 from collections.abc import Callable
 from typing import NamedTuple, Protocol, TypeGuard
 
@@ -80,12 +84,51 @@ def is_averaging_optimizer(optimizer: torch.optim.Optimizer) -> TypeGuard[Averag
     return getattr(type(optimizer).step, _STEP_MARK, False)
 
 
+class WeightViews:
+    """Keeps the weights whole while another thread may copy them.
+
+    An average is applied as ``(weights - sent) + average``. In place, that needs no memory, but leaves the
+    weights near zero for a moment.
+
+    Attributes:
+        holders: the identifiers of the threads and state dicts that may refer to the weights.
+        are_near_zero: whether an average is being applied in place.
+    """
+
+    def __init__(self) -> None:
+        self.holders: set[int] = set()
+        self.are_near_zero = False
+
+    def lend(self, state: object) -> None:
+        """Keep the weights whole while a state dict exists, and for good once another thread has read."""
+        if isinstance(state, OrderedDict):
+            self.holders.add(id(state))
+            weakref.finalize(state, self.holders.discard, id(state))
+        if threading.current_thread() is not threading.main_thread():
+            self.holders.add(threading.get_ident())
+            while self.are_near_zero:
+                time.sleep(0)
+
+
+weight_views = WeightViews()
+
+
 def add_averages(params: Tensors, sent: Tensors, received: Tensors, weight: float, adds_sent: bool) -> None:
     """Apply deferred averages. A parameter that still equals what was sent becomes exactly the average."""
     if adds_sent:
         torch._foreach_add_(received, sent)
-    torch._foreach_sub_(params, sent)
-    torch._foreach_add_(params, received, alpha=weight)
+    try:
+        weight_views.are_near_zero = True  # first, so that a new holder waits or is seen
+        if weight_views.holders:
+            weight_views.are_near_zero = False
+            differences = torch._foreach_sub(params, sent)
+            torch._foreach_add_(differences, received, alpha=weight)
+            torch._foreach_copy_(params, differences)
+        else:
+            torch._foreach_sub_(params, sent)
+            torch._foreach_add_(params, received, alpha=weight)
+    finally:
+        weight_views.are_near_zero = False
 
 
 def copy_for_sending(params: Tensors, sent: Tensors, received: Tensors, fills_received: bool) -> None:

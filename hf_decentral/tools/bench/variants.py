@@ -288,7 +288,7 @@ def _build_gossip_training(inputs: VariantBuilderInputs) -> WrappedModelAndOptim
         else inputs.optimizer
     )
     optimizer = make(inputs.model.parameters())  # after sharding, which replaces the parameters
-    decentralize(optimizer, name, model=inputs.model, averaging=method, **options)
+    decentralize(optimizer, name, model=inputs.model, averaging=method, mean_at_barriers=False, **options)
     handle = gossip(optimizer)
 
     def close() -> None:

@@ -31,12 +31,14 @@ class Activity:
 
     Attributes:
         lock: keeps the training thread from beginning to change the weights.
+        barriers: how many it has entered, on any group of all processes.
         is_stepping: whether an optimizer's step has begun, and not ended.
     """
 
     def __init__(self) -> None:
         self.lock = threading.RLock()
         self.position = Position()
+        self.barriers = 0
         self.is_stepping = False
         self._is_averaging = False
         self._written: torch.cuda.Event | None = None

@@ -35,10 +35,9 @@ class Note(NamedTuple):
 
     Attributes:
         skipped: the steps that it has skipped since its last, for which no reader needs to wait.
-        steps: the steps that its weights include.
+        steps: the steps that its weights include; negative if it is blocked, so that the round has no answer.
         stream_steps: the step of each stream whose shared model it offers.
         streamed: the names of the tensors that those models cover.
-        is_blocked: whether it cannot reach the readers' step yet, so that the round has no answer.
     """
 
     is_reader: bool = False
@@ -47,7 +46,6 @@ class Note(NamedTuple):
     tensors: Mapping[str, TensorNote] = {}
     stream_steps: Sequence[int] = ()
     streamed: Sequence[str] = ()
-    is_blocked: bool = False
 
 
 class Connections(NamedTuple):
@@ -76,7 +74,7 @@ def compute_means(
         notes: those of all processes.
         values: this process's tensors. The streams may overwrite those that they cover.
     """
-    if any(note.is_blocked for note in notes):
+    if any(note.steps < 0 for note in notes):
         return {}
     contributors = _choose_contributors(notes)
     offering = [note for note in notes if note.tensors]
@@ -114,8 +112,6 @@ def compute_means(
 
 def is_trained_model_for(own: Note, notes: Sequence[Note]) -> bool:
     """Return whether the result of :func:`compute_means` is what a process would have asked for."""
-    if any(note.is_blocked for note in notes):
-        return False
     if own.steps > min(note.steps + note.skipped for note in notes):
         return False
     if own.is_reader:
@@ -154,9 +150,8 @@ def _split_into_messages(names: Iterable[str], described: Mapping[str, TensorNot
     message: list[str] = []
     elements = 0
     for name in names:
-        if message and (
-            elements >= _MESSAGE_ELEMENTS or described[name].dtype != described[message[0]].dtype
-        ):
+        is_full = elements >= _MESSAGE_ELEMENTS
+        if message and (is_full or described[name].dtype != described[message[0]].dtype):
             yield message
             message = []
             elements = 0

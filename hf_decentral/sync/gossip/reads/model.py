@@ -17,12 +17,14 @@ from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
 
 from hf_decentral.errors import PeerLost
+from hf_decentral.sync.gossip.bucket import defer_signal_handlers
+from hf_decentral.sync.gossip.consensus import map_checksums
 from hf_decentral.sync.gossip.reads import patches
 from hf_decentral.sync.gossip.reads.activity import activity
 from hf_decentral.sync.gossip.reads.means import Note, compute_means, is_trained_model_for
 from hf_decentral.sync.gossip.reads.offers import NO_OFFER, try_to_offer
 from hf_decentral.sync.gossip.reads.rounds import POLL_SECONDS, ReadRounds, Request
-from hf_decentral.sync.gossip.reads.weights import Replacement, Weights, map_checksums
+from hf_decentral.sync.gossip.reads.weights import Replacement, Weights
 from hf_decentral.sync.gossip.registry import find_gossip_handle
 from hf_decentral.sync.replicas.backward import add_backward_listener
 from hf_decentral.sync.replicas.parameters import is_dtensor
@@ -69,16 +71,21 @@ class OneModel:
         trained_models: the prepared models that gossip averages, without torch's wrappers.
         is_equal: whether the workers have taken no step since they last had equal weights.
         is_inside_averaged: whether :meth:`averaged` holds the mean.
+        is_between_epochs: whether every pass gets the mean, as after an epoch (``plugin/arrivals.py``).
+        training_modes: the models' modes in which a pass with gradients continues training all the same.
     """
 
     def __init__(self, handler: _Handler, rounds: ReadRounds | None, expects_reads: bool) -> None:
         self.weights = Weights()
         self.trained_models: list[nn.Module] = []
         self.is_equal = True
+        self.is_between_epochs = False
+        self.training_modes: list[bool] = []
         self._handler = handler
         self._rounds = rounds
+        self.can_read_alone = rounds is not None
         self._number = 0 if rounds is None else rounds.register(self)
-        self._expects_reads = expects_reads
+        self.expects_reads = expects_reads
         self._thread = os.getpid(), threading.get_ident()
         self._buckets: list[object] = []
         self._exchanged: set[Tensor] = set()
@@ -87,7 +94,6 @@ class OneModel:
         self.is_inside_averaged = False
         self._collective_swap: ExitStack | None = None
         self._step_at_begin: int | None = None
-        self._step_at_barrier: int | None = None
         patches.watch(self)
         add_step_listener(self)
         add_step_end_listener(self)
@@ -101,9 +107,8 @@ class OneModel:
         self._exchanged &= {p for model in models for p in model.parameters()}
         self._exchanged |= {p for handle in handles for p in handle.exchanged_params}
         found = [model for model in models if not self._exchanged.isdisjoint(model.parameters())]
-        self.trained_models = list(
-            dict.fromkeys([*found, *map(unwrap_compiled_and_ddp, self._handler.sharded_models)])
-        )
+        found += map(unwrap_compiled_and_ddp, self._handler.sharded_models)
+        self.trained_models = list(dict.fromkeys(found))
         self._buckets = [handle.buckets for handle in handles]
         self._owners.clear()
         self.weights.follow([] if self._rounds is None else models)
@@ -116,7 +121,6 @@ class OneModel:
         self.follow_models()
         self.weights.accept(are_equal=True)
         self.is_equal = True
-        self._step_at_barrier = None
         if self._rounds is not None and self._rounds.kept is self:
             self._rounds.kept = None
 
@@ -135,8 +139,12 @@ class OneModel:
     @property
     def needs_calls(self) -> bool:
         """Whether a forward pass may be a read, or may end a swap."""
-        is_evaluating = not all(model.training for model in self.trained_models)
-        return not self._is_paused and (is_evaluating or self.is_swapped_in)
+        return not self._is_paused and (not all(self.modes) or self.is_swapped_in or self.is_between_epochs)
+
+    @property
+    def modes(self) -> list[bool]:
+        """Whether each trained model is in training mode."""
+        return [model.training for model in self.trained_models]
 
     def _find_owners(self, module: nn.Module) -> list[nn.Module]:
         """Return the models whose trained layers a module has, as their wrapper or their encoder does."""
@@ -148,14 +156,14 @@ class OneModel:
 
     def before_pass(self, module: nn.Module) -> bool:
         """Give a forward pass the mean if it is a read, else the local weights; return whether it is ours."""
-        owners = (
-            self._find_owners(module) if self._is_active and torch._C._get_tracing_state() is None else []
-        )
-        if not owners:
+        if not (self._is_active and torch._C._get_tracing_state() is None and self._find_owners(module)):
             return False
-        if torch.is_grad_enabled() or any(model.training for model in owners):
+        if self.is_between_epochs and self.training_modes == self.modes and torch.is_grad_enabled():
+            self.is_between_epochs = False
+        may_train = torch.is_grad_enabled() or any(model.training for model in self._owners[module])
+        if may_train and not self.is_between_epochs:
             self.restore_local_weights()
-        else:
+        elif not (may_train and self.is_swapped_in):  # or BatchNorm's writes would ask again in each pass
             self.read()
         return True
 
@@ -165,9 +173,8 @@ class OneModel:
             return
         if self._rounds is None:
             # Libraries read single layers, and what ZeRO-3 has gathered, on one process alone.
-            is_read = unwrap_compiled_and_ddp(module) in self.trained_models and any(
-                map(is_dtensor, module.parameters())
-            )
+            is_whole = unwrap_compiled_and_ddp(module) in self.trained_models
+            is_read = is_whole and any(map(is_dtensor, module.parameters()))
         elif self._find_owners(module):
             is_read = True
         else:  # a prepared moving average, once the script has updated it
@@ -179,6 +186,7 @@ class OneModel:
     # ---- reading ----
 
     @_disable_dynamo
+    @defer_signal_handlers()
     def read(self) -> None:
         """Swap the mean in until training continues. One process may call it alone, unless it is sharded."""
         if not self._is_active or (activity.is_stepping and is_inside_step()):
@@ -202,7 +210,7 @@ class OneModel:
         # After training, the others end without waiting unless they have written weights too.
         if self.is_equal and rounds.is_closed:
             return
-        self._expects_reads = True
+        self.expects_reads = True
         self.follow_models()
         for device in {tensor.device for tensor in self.weights.tensors.values() if tensor.is_cuda}:
             torch.cuda.current_stream(device).synchronize()
@@ -212,7 +220,9 @@ class OneModel:
                 if handle.lost is not None:
                     raise handle.lost
             with self._handler.time_read():
-                request = Request(self._number, activity.position, bool(self.weights.written))
+                request = Request(
+                    self._number, activity.position, bool(self.weights.written), activity.barriers
+                )
                 rounds.ask(request, has_answer=lambda: self.weights.has_mean)
         except PeerLost:
             if self.is_equal:
@@ -221,19 +231,15 @@ class OneModel:
                 raise
             warn_once("Another worker has stopped, so the script reads this worker's own weights.")
 
-    def adopt_mean(self) -> None:
-        """Give this process the mean for good. Unlike ``average_parameters``, it is a read."""
-        self.read()
-        self.mark_equal()
-
     def restore_local_weights(self) -> None:
         """Let training continue from this worker's weights, and from what the script has written."""
         if not self.is_swapped_in or self.is_inside_averaged:
             return
-        self.weights.swap_out()
-        if self._collective_swap is not None:
-            self._collective_swap.close()
-            self._collective_swap = None
+        with defer_signal_handlers():
+            self.weights.swap_out()
+            if self._collective_swap is not None:
+                self._collective_swap.close()
+                self._collective_swap = None
         patches.watch_calls_if_needed()
 
     @contextmanager
@@ -252,26 +258,12 @@ class OneModel:
     def use_local_weights(self) -> Iterator[None]:
         """Do what :meth:`pause` does. The mean then returns, since a ``state_dict()`` may refer to it."""
         was_swapped_in = self.weights.is_swapped_in
-        with self.pause():
-            try:
-                yield
-            finally:
-                if was_swapped_in:
-                    self.weights.swap_in()
+        with self.pause(), ExitStack() as stack:
+            if was_swapped_in:
+                stack.callback(self.weights.swap_in)
+            yield
 
     # ---- calls that all processes make ----
-
-    def read_at_barrier(self) -> None:
-        """Read on all processes, unless the loop waits in each step: no slow link allows that. Collective."""
-        previous = self._step_at_barrier
-        self._step_at_barrier = max(handle.step for handle in self._handler.handles)
-        if previous is not None and 0 <= self._step_at_barrier - previous <= 1:
-            return
-        if self._rounds is not None and not self.is_equal:
-            self._expects_reads = True
-            with self.averaged(nn.ModuleList(self._handler.models)):  # which ZeRO's shards can stream too
-                pass
-        self.read()
 
     @contextmanager
     def averaged(self, model: nn.Module) -> Iterator[None]:
@@ -287,24 +279,19 @@ class OneModel:
             stack.callback(setattr, self, "is_inside_averaged", False)
             # The kept mean is only the model's, and a checkpoint also needs that of ZeRO's master weights.
             has_masters = not all(handle.slices.are_views for handle in self._handler.handles)
-            if self._rounds is not None and not has_masters and self._do_all_have_one_mean(is_whole):
+            steps: list[Any] = [None]
+            if self._rounds is not None and not has_masters:
+                # One may have read before a worker took its turn for a skipped step, and one afterwards.
+                steps = self._handler.gather(weights.mean_steps if is_whole and weights.has_mean else None)
+            if steps[0] is not None and steps.count(steps[0]) == len(steps):
                 weights.swap_in()
                 stack.callback(weights.swap_out)
                 for handle in self._handler.handles:
                     stack.enter_context(handle.suspend())
             else:
-                stack.enter_context(self._swap_in_new_mean(model, keeps_it=is_whole and self._expects_reads))
+                stack.enter_context(self._swap_in_new_mean(model, keeps_it=is_whole and self.expects_reads))
             self.is_inside_averaged = True
             yield
-
-    def _do_all_have_one_mean(self, is_whole: bool) -> bool:
-        """Return whether all processes have kept the same mean. Collective.
-
-        One may have read before another worker took its turn for a skipped step, and one afterwards.
-        """
-        has_mean = is_whole and self.weights.has_mean
-        steps = self._handler.gather(self.weights.mean_steps if has_mean else None)
-        return steps[0] is not None and steps.count(steps[0]) == len(steps)
 
     @contextmanager
     def _swap_in_new_mean(self, model: nn.Module, keeps_it: bool) -> Iterator[None]:
@@ -331,7 +318,8 @@ class OneModel:
 
     def watch_backward(self, losses: Sequence[Tensor]) -> AbstractContextManager[None]:
         """Give a backward pass the weights of its forward pass, if a read has come between them."""
-        self.restore_local_weights()
+        if not self.is_between_epochs:
+            self.restore_local_weights()
         return nullcontext()
 
     def _find_handle(self, optimizer: Optimizer) -> Gossip | None:
@@ -342,6 +330,7 @@ class OneModel:
         """Give a step the local weights."""
         handle = self._find_handle(optimizer)
         if handle is not None:
+            self.is_between_epochs = False
             self.restore_local_weights()
             self._step_at_begin = handle.step
             activity.begin_step()

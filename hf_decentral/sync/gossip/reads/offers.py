@@ -9,11 +9,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import torch
 from torch import Tensor
 
+from hf_decentral.sync.gossip.consensus import map_checksums
 from hf_decentral.sync.gossip.reads.activity import activity
 from hf_decentral.sync.gossip.reads.means import Note, TensorNote
 from hf_decentral.sync.gossip.reads.rounds import ReadRounds
-from hf_decentral.sync.gossip.reads.weights import Weights, map_checksums
+from hf_decentral.sync.gossip.reads.weights import Weights
 from hf_decentral.sync.gossip.stream.catch_up import StreamCopy
+from hf_decentral.sync.replicas.deferred import weight_views
 from hf_decentral.sync.transport import ProcessTransport
 from hf_decentral.sync.transport.background import use_idle_stream
 from hf_decentral.sync.transport.spare import SpareTransport
@@ -54,9 +56,9 @@ def try_to_offer(weights: Weights, handles: Sequence[Gossip], rounds: ReadRounds
         if any(isinstance(handle.transport, SpareTransport) for handle in handles):
             return NO_OFFER  # it waits for its node, which has the same weights
         waits = _list_blocking_waits(handles)
-        if not waits:
+        if not (waits or rounds.stands_still):
             return None
-        if any(bucket.holds_difference for handle in handles for bucket in handle.buckets or ()):
+        if weight_views.are_near_zero:
             return NO_OFFER
         offer = _copy(weights, handles, rounds, note, is_between_steps=False)
         return offer if waits == _list_blocking_waits(handles) else None
@@ -64,8 +66,7 @@ def try_to_offer(weights: Weights, handles: Sequence[Gossip], rounds: ReadRounds
 
 def _list_blocking_waits(handles: Sequence[Gossip]) -> list[Any]:
     transports = [handle.transport for handle in handles if isinstance(handle.transport, ProcessTransport)]
-    waits = [transport.find_blocking_wait() for transport in transports]
-    return [wait for wait in waits if wait is not None]
+    return [wait for wait in map(ProcessTransport.find_blocking_wait, transports) if wait is not None]
 
 
 def _copy(
@@ -96,14 +97,16 @@ def _copy(
         if is_between_steps:
             weights.notice_writes()
 
-    def describe(tensor: Tensor, local: Tensor) -> TensorNote:
+    notes = {}
+    for name, tensor in tensors.items():
         is_written = is_between_steps and tensor in weights.written
-        is_replaced = is_written and weights.is_replaced(tensor, local)
-        return TensorNote(tuple(tensor.shape), tensor.dtype, checksums[tensor], is_written, is_replaced)
+        # A written tensor may only have been cast, or put back.
+        is_new = is_written and not weights.of_last_step.agree_with(tensor, values[name])
+        notes[name] = TensorNote(tuple(tensor.shape), tensor.dtype, checksums[tensor], is_written, is_new)
 
     note = note._replace(
-        steps=torch.inf if rounds.has_ended else activity.position.steps,
-        tensors={name: describe(tensor, values[name]) for name, tensor in tensors.items()},
+        steps=torch.inf if rounds.stands_still else activity.position.steps,
+        tensors=notes,
         stream_steps=[stream.step for stream in streams],
         streamed=[name for stream in streams for name in stream.names],
     )

@@ -17,6 +17,7 @@ from weakref import WeakKeyDictionary
 import torch
 from torch import nn
 
+from hf_decentral.sync.replicas.deferred import weight_views
 from hf_decentral.utils.shard_reads import wants_shards
 
 
@@ -56,7 +57,7 @@ def use_local_weights() -> Iterator[None]:
 def watch(model: _Watcher) -> None:
     """Tell a training's models of the script's reads, for as long as they exist."""
     _watched[model] = None
-    _patch_module_class()
+    patch_module_class()
     if "peft" in sys.modules:
         _patch_adapter_merges()
 
@@ -88,6 +89,7 @@ def _read(module: nn.Module) -> None:
     if not (torch.compiler.is_compiling() or _is_in_pass.get() or wants_shards.get()):
         for model in list(_watched):
             model.before_copy(module)
+        weight_views.lend(None)
 
 
 def _read_before(original: _Method) -> _Method:
@@ -100,7 +102,8 @@ def _read_before(original: _Method) -> _Method:
 
 
 @cache
-def _patch_module_class() -> None:
+def patch_module_class() -> None:
+    """Notice reads and changes of mode from now on."""
     module_class: Any = nn.Module
     stock_state_dict = module_class.state_dict
     stock_train = module_class.train
@@ -108,17 +111,22 @@ def _patch_module_class() -> None:
     @wraps(stock_state_dict)
     def state_dict(module: nn.Module, *args: Any, **kwargs: Any) -> Any:
         # torch's calls for submodules pass a destination, and keep_vars asks for the tensors themselves.
-        if not args and kwargs.get("destination") is None and not kwargs.get("keep_vars"):
-            _read(module)
-        return stock_state_dict(module, *args, **kwargs)
+        if args or kwargs.get("destination") is not None or kwargs.get("keep_vars"):
+            return stock_state_dict(module, *args, **kwargs)
+        _read(module)
+        state = stock_state_dict(module, **kwargs)
+        if not torch.compiler.is_compiling():
+            weight_views.lend(state)
+        return state
 
     @wraps(stock_train)
     def train(module: nn.Module, mode: bool = True) -> Any:
         was_training = module.training
         result = stock_train(module, mode)
-        has_changed = mode != was_training and not torch.compiler.is_compiling()
-        if has_changed and any(module in model.trained_models for model in _watched):
-            watch_calls_if_needed()
+        if mode != was_training and not torch.compiler.is_compiling():
+            inner = module._modules.get("_orig_mod", module)  # whose mode a compiled wrapper has just set
+            if any(inner in model.trained_models for model in _watched):
+                watch_calls_if_needed()
         return result
 
     module_class.state_dict = state_dict

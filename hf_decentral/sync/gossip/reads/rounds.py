@@ -24,6 +24,7 @@ import torch.distributed as dist
 
 from hf_decentral.errors import DecentralizedError, PeerLost
 from hf_decentral.sync.gossip import stopping
+from hf_decentral.sync.gossip.bucket import defer_signal_handlers
 from hf_decentral.sync.gossip.reads.activity import Position, activity
 from hf_decentral.sync.gossip.reads.means import Connections, Note, compute_means
 from hf_decentral.sync.replicas.backward import add_backward_listener
@@ -37,7 +38,7 @@ from hf_decentral.sync.transport.routes import get_staged_backend
 
 POLL_SECONDS = 0.002
 _HEARTBEAT_SECONDS = 0.5  # between the rounds with which an ended process asks whether it is still needed
-_BLOCKED_SECONDS = 2.0  # after which a process that waits for another worker has a round begin again
+_BLOCKED_SECONDS = 5.0  # after which a script that is behind a reader may be waiting for it
 _FOREVER = timedelta(days=3650)
 _WAKE_TAG = tags.get_first_channel_tag(1)
 
@@ -53,6 +54,7 @@ class Request(NamedTuple):
     number: int
     position: Position
     has_written: bool
+    barriers: int
 
 
 class _Status(NamedTuple):
@@ -61,18 +63,15 @@ class _Status(NamedTuple):
     has_ended: bool
 
 
-class Models(Protocol):
-    """The models of one training."""
-
+class _Models(Protocol):
     @property
-    def may_be_read_alone(self) -> bool:
-        """Whether another process may still need this one's weights."""
+    def may_be_read_alone(self) -> bool: ...
 
-    def answer(self, rounds: ReadRounds, is_reader: bool) -> bool:
-        """Take part in a round; return whether this process got the trained model. Collective."""
+    def answer(self, rounds: ReadRounds, is_reader: bool) -> bool: ...
 
-    def adopt_mean(self) -> None:
-        """Give this process the trained model for good."""
+    def read(self) -> None: ...
+
+    def mark_equal(self) -> None: ...
 
 
 class ReadRounds:
@@ -89,23 +88,30 @@ class ReadRounds:
         self.connections = connections
         self.groups = groups
         self.request: Request | None = None
-        self.kept: Models | None = None
+        self.kept: _Models | None = None
         self.has_ended = False
         self.is_closed = False
         self._link = link
         self._pid = os.getpid()
         self._numbers = count()
-        self._models = WeakValueDictionary[int, Models]()
+        self._models = WeakValueDictionary[int, _Models]()
         self._statuses: list[_Status] = []
         self._condition = threading.Condition()
         self._begun = 0
+        self._barriers = 0  # those of the readers in the present round
+        self._deadline = 0.0
         self._is_running = False
         self._error: BaseException | None = None
         self._thread = threading.Thread(target=self._listen, name="hf_decentral reads", daemon=True)
         self._thread.start()
         atexit.register(self.end)
 
-    def register(self, models: Models) -> int:
+    @property
+    def stands_still(self) -> bool:
+        """Whether the script has ended, or waits for a reader in a barrier, as a signal's handler may."""
+        return self.has_ended or (activity.barriers > self._barriers and time.monotonic() > self._deadline)
+
+    def register(self, models: _Models) -> int:
         """Answer the reads of a new training, and return its number. All processes must call it."""
         number = next(self._numbers)
         self._models[number] = models
@@ -135,9 +141,8 @@ class ReadRounds:
             if is_open():
                 if isinstance(self._error, DecentralizedError):
                     raise self._error
-                raise self.connections.everybody.make_peer_lost_error(
-                    RuntimeError(str(self._error or "it ended"))
-                )
+                cause = RuntimeError(str(self._error or "it ended"))
+                raise self.connections.everybody.make_peer_lost_error(cause)
         finally:
             self.request = None
 
@@ -194,15 +199,17 @@ class ReadRounds:
         steps = min(request.position.steps for request in requests)
         earliest = [request for request in requests if request.position.steps == steps]
         writers = [request.position for request in earliest if request.has_written]
-        deadline = time.monotonic() + _BLOCKED_SECONDS
-        while self.request is None and not (self.has_ended or self.is_closed):
+        self._barriers = min(request.barriers for request in requests)
+        self._deadline = time.monotonic() + _BLOCKED_SECONDS
+        while self.request is None and not (self.stands_still or self.is_closed):
+            is_late = time.monotonic() > self._deadline
+            is_behind = activity.position.steps < steps
             # What a reader has written, this script may write too before it reads, or goes past that point.
-            if activity.position.steps >= steps and all(map(activity.position.is_past, writers)):
+            if not is_behind and (is_late or all(map(activity.position.is_past, writers))):
                 break
-            is_blocked = activity.position.steps < steps and not activity.has_complete_weights
-            if is_blocked and time.monotonic() > deadline:
+            if is_late and not (activity.has_complete_weights or self.stands_still):
                 # The awaited worker may have begun a read since, which only a new round would see.
-                self.connections.everybody.gather(Note(is_blocked=True))
+                self.connections.everybody.gather(Note(steps=-1))
                 return
             time.sleep(POLL_SECONDS)
 
@@ -224,10 +231,11 @@ class ReadRounds:
         self.has_ended = True
         is_needed = any(models.may_be_read_alone for models in self._models.values())
         with suppress(DecentralizedError):
-            while is_needed and not _is_failing() and self._take_turn(lambda: True):
-                self._run_round()
-                if not self._wait_for_others():
-                    break
+            while is_needed and not _is_failing():
+                with defer_signal_handlers():
+                    if self._take_turn(lambda: True):
+                        self._run_round()
+                is_needed = self._wait_for_others()
         if not _is_failing():
             with self._condition:  # the round in progress may be another's last read
                 self._condition.wait_for(lambda: not self._is_running)
@@ -251,7 +259,8 @@ class ReadRounds:
         if not (self.has_ended or _is_failing()):
             for models in list(self._models.values()):
                 with suppress(PeerLost):
-                    models.adopt_mean()
+                    models.read()
+                    models.mark_equal()
         self.end()
 
     def _close(self, error: BaseException | None) -> None:
@@ -280,15 +289,11 @@ def open_read_rounds(comm_timeout: float, nodes: NodeRanks | None) -> ReadRounds
         nodes: the ranks of each node, if nodes are the workers.
     """
     key = dist.group.WORLD, comm_timeout, nodes
-    if key not in _opened:
-        _opened[key] = _connect(comm_timeout, nodes)
-    return _opened[key]
-
-
-def _connect(comm_timeout: float, nodes: NodeRanks | None) -> ReadRounds | None:
+    if key in _opened:
+        return _opened[key]
     backend = remove_nccl(get_staged_backend() or get_backend_string_with_gloo())
     if "gloo" not in (backend or dist.get_backend_config()):
-        return None
+        return _opened.setdefault(key, None)
     timeout = timedelta(seconds=comm_timeout)
     groups = []
 
@@ -308,7 +313,7 @@ def _connect(comm_timeout: float, nodes: NodeRanks | None) -> ReadRounds | None:
         connections = Connections(everybody, between, groups[-1])
     link = Link.open(groups[0], is_striped=False)
     _watch_script()
-    return None if link is None else ReadRounds(connections, link, groups)
+    return _opened.setdefault(key, None if link is None else ReadRounds(connections, link, groups))
 
 
 @cache
@@ -325,9 +330,11 @@ def _watch_script() -> None:
         original(group)
 
     def count_collective(name: str, group: dist.ProcessGroup) -> None:
-        is_of_script = threading.current_thread() is threading.main_thread()
-        if group is dist.group.WORLD and is_of_script and not name.startswith(("send", "recv")):
-            activity.count_collective()
+        if threading.current_thread() is threading.main_thread() and not name.startswith(("send", "recv")):
+            is_barrier = "barrier" in name and group.size() == dist.get_world_size()
+            activity.barriers += is_barrier
+            if is_barrier or group is dist.group.WORLD:
+                activity.count_collective()
 
     dist.ProcessGroup.shutdown = shutdown  # type: ignore[method-assign, assignment]
     add_backward_listener(activity)

@@ -10,7 +10,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor, nn
 
-from hf_decentral.sync.gossip.consensus import compute_checksums
+from hf_decentral.sync.gossip.consensus import map_checksums
 from hf_decentral.sync.gossip.reads.activity import activity
 from hf_decentral.sync.replicas.local_tensors import exclude_worker_local_tensors
 
@@ -85,9 +85,8 @@ class _WriteDetector:
             return set(self._tensors)
         versions = zip(self._tensors, self._versions, strict=True)
         written = {tensor for tensor, version in versions if tensor._version != version}
-        for group, before, now in zip(
-            self._groups.values(), self.samples.joined, self._take_samples(), strict=True
-        ):
+        samples = self._take_samples()
+        for group, before, now in zip(self._groups.values(), self.samples.joined, samples, strict=True):
             is_changed = before.view(torch.uint8) != now.view(torch.uint8)  # bytes, since NaN equals nothing
             if is_changed.any():
                 parts = is_changed.cpu().split_with_sizes([_view_sample(tensor).nbytes for tensor in group])
@@ -115,12 +114,6 @@ class Replacement(NamedTuple):
         """Return whether the script has left the tensor as it was."""
         is_alike = (self.tensor.shape, self.tensor.dtype) == (self.values.shape, self.values.dtype)
         return is_alike and checksums[self.tensor] == self.checksum
-
-
-def map_checksums(tensors: Iterable[Tensor]) -> dict[Tensor, int]:
-    """Return the checksum of each tensor."""
-    distinct = list(dict.fromkeys(tensors))
-    return dict(zip(distinct, compute_checksums(distinct), strict=True))
 
 
 def _swap(replacements: Sequence[Replacement]) -> tuple[list[Replacement], list[Replacement]]:
@@ -158,7 +151,7 @@ class Weights:
         self.backups: list[Replacement] = []
         self.mean_steps: list[list[float]] = []
         self.detector = _WriteDetector(())
-        self._of_last_step = self.detector.samples
+        self.of_last_step = self.detector.samples
         self._mean: tuple[int, list[Replacement]] | None = None
         self._swapped_edition: int | None = None
         # The local weights behind an earlier mean, over which the script has written. It may write that
@@ -191,10 +184,6 @@ class Weights:
         with torch.inference_mode(False):
             self.detector = _WriteDetector(self.tensors.values())
 
-    def is_replaced(self, tensor: Tensor, values: Tensor) -> bool:
-        """Return whether a written tensor has new values, and has not only been cast or put back."""
-        return tensor in self.written and not self._of_last_step.agree_with(tensor, values)
-
     def accept(self, are_equal: bool = False) -> None:
         """Take the present values as unwritten, as after a step.
 
@@ -207,7 +196,7 @@ class Weights:
                 self.detector = _WriteDetector(self.tensors.values(), keeps_views=is_training)
             else:
                 self.detector.record()
-            self._of_last_step = _Samples((), {}) if are_equal else self.detector.samples
+            self.of_last_step = _Samples((), {}) if are_equal else self.detector.samples
             self._overwritten = []
             self.edition += 1
             self.written = set()
