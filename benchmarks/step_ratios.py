@@ -78,7 +78,7 @@ from hf_decentral.sync.allreduce.look_ahead import LookAhead
 from hf_decentral.sync.codecs.gradients.formats import resolve_look_ahead_setting
 from hf_decentral.sync.gossip import averaged, decentralize, gossip
 from hf_decentral.sync.gossip.averaging.base import StreamSchedule
-from hf_decentral.sync.gossip.norms import RecentNorms
+from hf_decentral.sync.gossip.norms import RecentSteps
 from hf_decentral.sync.transport import InMemoryTransport
 
 ONE_MACHINE = ("half_batch", "nesterov")
@@ -172,7 +172,7 @@ def compute_gradients(
     replicas: nn.ParameterList,
     parts: list[Rows],
     max_norm: float,
-    recent_norms: list[RecentNorms] | None,
+    recent_norms: list[RecentSteps] | None,
 ) -> None:
     """Give each machine the clipped gradient at its weights, on its part of the batch."""
     gradients = []
@@ -222,7 +222,7 @@ def train(task: Task, run: Run, seed: int) -> dict[str, float]:
     schedule = transformers.get_linear_schedule_with_warmup(optimizer, max(10, run.steps // 20), run.steps)
     share = run.batch // (2 if run.method == "half_batch" else run.machines)
     max_norm = run.max_grad_norm or math.inf
-    recent_norms = [RecentNorms() for _ in range(run.machines)] if run.shares_norms else None
+    recent_norms = [RecentSteps() for _ in range(run.machines)] if run.shares_norms else None
     for batch in split(select(task.rows, order), run.batch):
         parts = split(batch, share)[: run.machines]
         if all_reduce:
@@ -291,7 +291,7 @@ def compare_methods(
             horizon=horizon if method in WITH_ACCUMADAM else SHORT,
             step_scale=args.step_scale,
             max_grad_norm=args.max_grad_norm,
-            shares_norms=args.task == "classify" and not args.own_norms,
+            shares_norms=not args.own_norms,
         )
         scores = measure_means(run)
         ratio = f"{2 ** ((scores['loss'] - target['loss']) / gap):.2f}" if gap > 0 else "unknown"
@@ -344,7 +344,9 @@ def main() -> None:
     parser.add_argument(
         "--max_grad_norm", type=float, default=1.0, help="of the methods, 0 for none; one machine keeps 1"
     )
-    parser.add_argument("--own_norms", action="store_true", help="clip a classifier as other models are")
+    parser.add_argument(
+        "--own_norms", action="store_true", help="clip by each worker's own norm, as the paper does"
+    )
     parser.add_argument("--conditions", nargs="+", choices=[*CONDITIONS, LARGE], help="default: all")
     parser.add_argument("--large_rates", nargs="+", type=float, help="to try in the condition `large`")
     parser.add_argument("--seeds", nargs="+", type=int, default=[0, 1, 2], help="of the samples' order")

@@ -132,6 +132,8 @@ def upgrade_gossip_state(state: Mapping[str, Any]) -> Record:
         "under_way": {},
         "replaced": [],
     }
+    if state.get("step"):  # Up to 0.9.0, only classifiers estimated the other workers' norms.
+        new["uses_estimates"] = bool(state.get("mean_square_norm"))
     return {**new, **state, "schedule": {"rounds": 0, "distance": 0.0} | state.get("schedule", {})}
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
@@ -9,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from torch.utils.data import DataLoader
 
 from hf_decentral.job.checkpoint.clipping import record_gradient_clipping
-from hf_decentral.plugin.clipping import clip_gradients
+from hf_decentral.plugin.clipping import TorchClipCorrection, clip_gradients
 from hf_decentral.plugin.membership import Membership
 from hf_decentral.plugin.wrapping import call_with_replaced_method, refuse_patched_checkpoint_methods
 from hf_decentral.sync.gossip.reads.patches import use_local_weights
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
         """What these methods use of the DecentralizedPlugin, which imports this module."""
 
         _shard_was_called: bool
+        _torch_clipping: TorchClipCorrection | None
 
         def steps(self, total: int, start: int | None, same: Mapping[str, object] | None) -> Iterator[int]:
             """Yield the number of each optimizer step."""
@@ -35,6 +37,7 @@ class TrainingLoopHelpersMixin:
     """Shards and balances a loop's data, counts its steps, and saves its state."""
 
     _shard_was_called = False
+    _torch_clipping: TorchClipCorrection | None = None
 
     def shard(self: Plugin, dataset: Any) -> Any:
         """Return this host's share of a DataLoader or data set in an elastic run; otherwise all of it.
@@ -120,6 +123,8 @@ class TrainingLoopHelpersMixin:
     def _clip_and_record_norm(
         self: Plugin, original: Method, parameters: Any, max_norm: Any, *args: Any, **kwargs: Any
     ) -> Any:
+        if self._torch_clipping is not None and max_norm != math.inf:
+            self._torch_clipping.is_needed = False
         norm = clip_gradients(
             self.accelerator, self.handler.handles, original, parameters, max_norm, *args, **kwargs
         )

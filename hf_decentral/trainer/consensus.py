@@ -53,7 +53,7 @@ class WorkerMetrics:
         self.entry: dict[str, Any] = {}
         self.dropped_updates = 0
         self._losses_since_log = 0
-        self._finite_losses_since_log: Tensor | int = 0  # It stays on the device until an entry is due.
+        self._loss_weights_since_log: Tensor | float = 0  # It stays on the device until an entry is due.
         # Each worker's share of a step's tokens is summed here, over the steps since the last log entry.
         self._token_shares: list[float] = []
         self._steps_since_log = 0
@@ -67,21 +67,20 @@ class WorkerMetrics:
         self._waited_seconds_at_start = plugin.waited_seconds
         self._token_shares = []
         self._steps_since_log = 0
-        self.pop_finite_share()
+        self.pop_loss_weight()
 
-    def zero_and_count_if_not_finite(self, loss: Tensor) -> Tensor:
-        """Return a micro-batch's loss, or 0 in place of NaN or infinity. It does not wait for the device."""
-        finite_loss = loss.nan_to_num(0.0, 0.0, 0.0)
+    def record_loss_weight(self, weight: Tensor | float) -> None:
+        """Record how much a micro-batch's loss counts in the log. It does not wait for the device."""
         self._losses_since_log += 1
-        self._finite_losses_since_log = self._finite_losses_since_log + (finite_loss == loss)
-        return finite_loss
+        self._loss_weights_since_log = self._loss_weights_since_log + weight
 
-    def pop_finite_share(self) -> float:
-        """Return the fraction of this process's losses since the last call that were finite."""
-        share = int(self._finite_losses_since_log) / self._losses_since_log if self._losses_since_log else 1.0
+    def pop_loss_weight(self) -> float:
+        """Return the mean weight of this process's losses since the last call."""
+        losses = self._losses_since_log
+        weight = float(self._loss_weights_since_log) / losses if losses else 1.0
         self._losses_since_log = 0
-        self._finite_losses_since_log = 0
-        return share
+        self._loss_weights_since_log = 0
+        return weight
 
     def record_token_shares(self, token_counts: Sequence[float]) -> None:
         """Record each worker's token count in one step.

@@ -16,16 +16,21 @@ _SAME_SCALE = re.compile(r"(Add|Sum|Neg|ToCopy|Clone|View|Squeeze)Backward\d")
 
 @dataclass
 class LossFactor:
-    """Whether gossip keeps the factor by which transformers multiplies a loss that ignores the count.
+    """What scales a gossiping worker's loss.
 
-    A run that turns to gossip needs it, since Adam's moments and the log have followed that scale.
+    Attributes:
+        ignores_count: whether the model was found to ignore the count.
+        counts_all_processes: whether this step's count stands for all processes, or else for one.
+        label_share: this step's labels over their mean count, if the loss is known to grow with that.
     """
 
-    is_kept: bool = False
+    ignores_count: bool = False
+    counts_all_processes: bool = False
+    label_share: Tensor | None = None
 
-    def keep(self) -> None:
-        """Keep the factor from now on."""
-        self.is_kept = True
+    def note_ignored_count(self) -> None:
+        """Record that the model ignores the count."""
+        self.ignores_count = True
 
 
 def call_if_count_is_ignored(model: nn.Module, wrapped: nn.Module, callback: Callable[[], None]) -> None:

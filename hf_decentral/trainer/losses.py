@@ -13,7 +13,9 @@ import transformers.trainer
 from torch import Tensor
 from transformers import Trainer
 
+from hf_decentral.job.balance.heads import STOCK, is_defined_in
 from hf_decentral.job.checkpoint.disks import Gather
+from hf_decentral.plugin.clipping import shares_estimates
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.label_count import call_if_count_is_ignored
 from hf_decentral.utils.log import warn_once_per_terminal
@@ -22,43 +24,74 @@ from hf_decentral.utils.patching import temporarily_set_attributes
 
 
 def install_for_gossip(trainer: PluginTrainer) -> None:
-    """Make a worker's training loss the mean over its own tokens, and log only finite losses."""
-    install_wrappers(trainer, partial(_count_own_tokens, trainer), partial(_compute_own_loss, trainer))
+    """Give each token the same weight in a worker's training loss, and log only finite losses."""
+    install_wrappers(trainer, partial(_estimate_token_count, trainer), partial(_compute_own_loss, trainer))
 
 
 @wraps_method(TrainerLayer.GOSSIP_LOSS, "get_batch_samples")
-def _count_own_tokens(trainer: PluginTrainer, original: Method, /, *args: Any, **kwargs: Any) -> Any:
-    if not trainer.plugin.handler.replicas_differ:  # method=auto may turn to gossip later
+def _estimate_token_count(trainer: PluginTrainer, original: Method, /, *args: Any, **kwargs: Any) -> Any:
+    plugin = trainer.plugin
+    if not plugin.handler.replicas_differ:  # method=auto may turn to gossip later
         return original(*args, **kwargs)
     # A step must not wait for the others' token counts. An evaluation gathers them, as the stock job does.
     with temporarily_set_attributes(trainer.args, average_tokens_across_devices=False):
-        return original(*args, **kwargs)
+        batches, count = original(*args, **kwargs)
+    factor = trainer._loss_factor
+    factor.counts_all_processes = False
+    factor.label_share = None
+    if not isinstance(count, Tensor) or not trainer.args.average_tokens_across_devices:
+        return batches, count
+    if not all(handle.recent_steps.is_used for handle in plugin.handles):
+        return batches, count
+
+    loss_methods = type(trainer).compute_loss, type(trainer).training_step
+    handle = next(filter(shares_estimates, plugin.handles), None)
+    if handle is not None and batches:
+        mean_count = handle.recent_steps.estimate_label_count(count, len(batches))
+        if all(is_defined_in(method, (*STOCK, "trl.")) for method in loss_methods):
+            factor.label_share = count / mean_count
+        count = mean_count
+    # A subclass may divide by the count and not multiply by the processes, so it gets the stock job's.
+    if loss_methods != (Trainer.compute_loss, Trainer.training_step):
+        factor.counts_all_processes = True
+        count = count * trainer.accelerator.num_processes
+    return batches, count
 
 
 @wraps_method(TrainerLayer.GOSSIP_LOSS, "training_step")
 def _compute_own_loss(trainer: PluginTrainer, original: Method, /, *args: Any, **kwargs: Any) -> Any:
     if not trainer.plugin.handler.replicas_differ:
         return original(*args, **kwargs)
-    keeps_factor = trainer._loss_factor.is_kept
-    with temporarily_set_attributes(trainer.args, average_tokens_across_devices=keeps_factor):
+    factor = trainer._loss_factor
+    # After a turn to gossip, Adam's moments and the log have followed the stock job's factor.
+    keeps_factor = factor.ignores_count and trainer.plugin.method_switch is not None
+    multiplies = factor.counts_all_processes or keeps_factor
+    with temporarily_set_attributes(trainer.args, average_tokens_across_devices=multiplies):
         loss = original(*args, **kwargs)
-    if not trainer.args.logging_nan_inf_filter:
-        return loss
-    # The Trainer's own filter repeats the losses since the last log entry, so a lasting NaN counts as 0.
-    return trainer._worker_metrics.zero_and_count_if_not_finite(loss)
+
+    weight: Tensor | float = 1.0
+    if trainer.args.logging_nan_inf_filter:
+        # The Trainer's own filter repeats the losses since the last log entry, so a lasting NaN counts as 0.
+        finite_loss = loss.nan_to_num(0.0, 0.0, 0.0)
+        weight = finite_loss == loss
+        loss = finite_loss
+    if factor.label_share is not None and not factor.ignores_count:
+        weight = weight * factor.label_share
+    trainer._worker_metrics.record_loss_weight(weight)
+    return loss
 
 
 def correct_unlogged_loss(trainer: PluginTrainer) -> None:
-    """Leave what was not finite since the last log entry out of the final ``train_loss``. Collective."""
+    """Weight the losses since the last log entry for the final ``train_loss``, as in a log. Collective."""
     gather = trainer._make_desync_detecting_gather("the end of training")
-    message = trainer._tr_loss.item(), trainer._worker_metrics.pop_finite_share()
-    losses, finite_shares = zip(*gather(message), strict=True)
-    if min(finite_shares) < 1:
-        trainer._tr_loss.fill_(_average_finite_losses(losses, finite_shares))
+    message = trainer._tr_loss.item(), trainer._worker_metrics.pop_loss_weight()
+    losses, weights = zip(*gather(message), strict=True)
+    if set(weights) != {1}:
+        trainer._tr_loss.fill_(_average_losses(losses, weights))
 
 
-def _average_finite_losses(losses: Sequence[float], finite_shares: Sequence[float]) -> float:
-    return sum(losses) / sum(finite_shares) if any(finite_shares) else math.nan
+def _average_losses(losses: Sequence[float], weights: Sequence[float]) -> float:
+    return sum(losses) / sum(weights) if any(weights) else math.nan
 
 
 @contextmanager
@@ -79,13 +112,13 @@ def gather_log_figures_once(
     metrics = trainer._worker_metrics
     plugin = trainer.plugin
     dropped = sum(handle.skipped for handle in plugin.handles)
-    message = loss.item(), trainer.current_flos, metrics.pop_finite_share(), dropped
-    losses, flops, finite_shares, dropped_by_process = zip(*gather(message), strict=True)
+    message = loss.item(), trainer.current_flos, metrics.pop_loss_weight(), dropped
+    losses, flops, weights, dropped_by_process = zip(*gather(message), strict=True)
     # The processes of a worker drop an update together.
     metrics.dropped_updates = round(sum(dropped_by_process) * plugin.workers / plugin.processes)
-    by_process = [total / share for total, share in zip(losses, finite_shares, strict=True) if share]
-    if min(finite_shares) < 1:
-        losses = (_average_finite_losses(losses, finite_shares),) * len(losses)
+    by_process = [total / weight for total, weight in zip(losses, weights, strict=True) if weight]
+    if set(weights) != {1}:
+        losses = (_average_losses(losses, weights),) * len(losses)
     stock = dict(vars(transformers.trainer))
     version = loss._version
     is_counted = False
@@ -121,15 +154,19 @@ def watch_loss_factor(trainer: PluginTrainer) -> None:
     args = trainer.args
     if plugin.settings.same_batch or not trainer.model_accepts_loss_kwargs:
         return
-    overrides_loss = type(trainer).compute_loss is not Trainer.compute_loss
-    if overrides_loss or trainer.compute_loss_func or trainer.label_smoother:
+    if trainer.compute_loss_func or trainer.label_smoother:
         return
     if plugin.processes == 1 or not args.average_tokens_across_devices:
         return
 
     may_switch = plugin.method_switch is not None
-    gossips = plugin.handler.replicas_differ and plugin.workers > 1 and not may_switch
     model = trainer.accelerator.unwrap_model(trainer.model, keep_torch_compile=False)
+    if may_switch or plugin.handler.replicas_differ:
+        call_if_count_is_ignored(model, trainer.model_wrapped, trainer._loss_factor.note_ignored_count)
+    if type(trainer).compute_loss is not Trainer.compute_loss:
+        return
+
+    gossips = plugin.handler.replicas_differ and plugin.workers > 1 and not may_switch
     head = model.get_base_model() if hasattr(model, "get_base_model") else model
     effect = "Under gossip only the evaluation loss has that factor" if gossips else "That holds for this run"
     steps = args.gradient_accumulation_steps
@@ -141,7 +178,5 @@ def watch_loss_factor(trainer: PluginTrainer) -> None:
         f"its training loss, evaluation loss and gradients by the {plugin.processes} processes. {effect}. "
         "To compare training losses, give --average_tokens_across_devices false."
     )
-    if may_switch:
-        call_if_count_is_ignored(model, trainer.model_wrapped, trainer._loss_factor.keep)
     if args.process_index == 0:
         call_if_count_is_ignored(model, trainer.model_wrapped, partial(warn_once_per_terminal, message))

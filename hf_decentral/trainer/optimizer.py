@@ -179,9 +179,9 @@ def _list_differences_from_ddp(trainer: PluginTrainer) -> list[str]:
     """Return a note for each quantity that gossip computes for each worker, and DDP for all."""
     notes = []
     if trainer.args.max_grad_norm:
-        notes.append("--max_grad_norm clips each worker's own gradient")
+        notes.append("--max_grad_norm clips by each worker's recent norms")
     if trainer.model_accepts_loss_kwargs or trainer.compute_loss_func:
-        notes.append("losses are means over each worker's own tokens")
+        notes.append("losses are divided by each worker's recent token counts")
     return notes
 
 

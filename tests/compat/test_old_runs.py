@@ -14,6 +14,7 @@ from hf_decentral.job.checkpoint.deduplication import restore_shared_model
 from hf_decentral.job.checkpoint.position import read_position
 from hf_decentral.job.checkpoint.shards import read_state
 from hf_decentral.job.checkpoint.user_files import list_received_files
+from hf_decentral.sync.gossip.norms import RecentSteps
 from tests.compat.floor import end_streams_as, use_floor_of
 from tests.fixtures import write_packed
 from tests.fixtures.write_moved_stream import train_on_stream
@@ -53,6 +54,8 @@ ARCHIVES = sorted(
 def resume(rank, release, name, folder):
     if name == "stream_2x2":  # tests/trainer/workers/test_ddp_nodes.py migrates it to a worker on each node
         os.environ["DECENTRAL_GOSSIP_BETWEEN"] = "gpus"
+    if name == "only_model":  # without an optimizer's state, nothing records the release's clipping
+        RecentSteps.is_used = False
     with use_floor_of(release), end_streams_as(release):
         return run_script(rank, name, folder, True)
 

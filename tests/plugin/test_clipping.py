@@ -1,17 +1,19 @@
-"""A gossiping classifier is clipped by the workers' estimated norm, and so learns All-Reduce's beliefs."""
+"""A gossiping model is clipped by the workers' estimated norm, and so learns All-Reduce's beliefs."""
 
 import math
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import patch
 
 import pytest
 import torch
+from accelerate import Accelerator
 from safetensors.torch import load_file
 
-from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments
+from hf_decentral import DecentralizedPlugin, DecentralizedTrainer, DecentralizedTrainingArguments
+from hf_decentral.migrations import upgrade_gossip_state
 from hf_decentral.plugin import clipping
-from hf_decentral.sync.gossip.norms import RecentNorms
+from hf_decentral.sync.gossip.norms import RecentSteps
 from tests.plugin.backends import jobs
 from tests.plugin.deepspeed import runs as node_runs
 from tests.processes import run
@@ -20,7 +22,7 @@ from tests.versions import needs_fsdp_on_cpus
 
 
 def estimate(norms, workers):
-    recent = RecentNorms()
+    recent = RecentSteps()
     return [float(recent.estimate_shared_norm(torch.tensor(norm), workers)) for norm in norms]
 
 
@@ -46,15 +48,47 @@ def test_an_overflow_shows_in_its_step_alone(norm, workers):
     assert estimate([2.0, norm, 2.0], workers) == pytest.approx([2.0, norm, 2.0], nan_ok=True)
 
 
+def make_fakes(weights):
+    accelerator = SimpleNamespace(distributed_type=None, sync_gradients=True, unscale_gradients=lambda: None)
+    return accelerator, SimpleNamespace(
+        workers=2, recent_steps=RecentSteps(), optimizer=torch.optim.SGD(weights)
+    )
+
+
 @pytest.mark.parametrize(("dtype", "value"), [(torch.float16, 3e4), (torch.float32, 1e20)])
 def test_finite_gradients_whose_norm_overflows_become_zero_as_in_torch(dtype, value):
-    model = CoinForSequenceClassification()
-    model.logit = torch.nn.Parameter(torch.zeros(64, dtype=dtype))
-    model.logit.grad = torch.full_like(model.logit, value)
-    accelerator = SimpleNamespace(distributed_type=None, _models=[model], sync_gradients=True)
-    handle = SimpleNamespace(workers=2, recent_norms=RecentNorms())
-    clipping.clip_gradients(accelerator, [handle], torch.nn.utils.clip_grad_norm_, model.parameters(), 1.0)
-    assert not model.logit.grad.any()
+    weight = torch.nn.Parameter(torch.zeros(64, dtype=dtype))
+    weight.grad = torch.full_like(weight, value)
+    accelerator, handle = make_fakes([weight])
+    clipping.clip_gradients(accelerator, [handle], None, [weight], 1.0)
+    assert not weight.grad.any()
+
+
+def clip_after_a_spike(weights, parts):
+    """Return the gradients of two weights, which are 10 and 1000 in two steps. Each part is clipped alone."""
+    accelerator, handle = make_fakes(weights)
+    for size in (10.0, 1000.0):
+        for weight in weights:
+            weight.grad = torch.full_like(weight, size)
+        for part in parts:
+            clipping.clip_gradients(accelerator, [handle], None, part, 1.0)
+    return [float(weight.grad) for weight in weights]
+
+
+def test_parts_that_are_clipped_separately_each_have_their_own_estimate():
+    weights = [torch.nn.Parameter(torch.zeros(1)) for _ in range(2)]
+    assert clip_after_a_spike(weights, weights) == pytest.approx([2**0.5] * 2, rel=1e-3)
+    assert clip_after_a_spike(weights, [weights]) == pytest.approx([1.0] * 2, rel=1e-3)
+
+
+def test_a_state_of_an_earlier_release_keeps_its_rule_and_its_norm():
+    recent = RecentSteps()
+    recent.load_state_dict(upgrade_gossip_state({"step": 5, "mean_square_norm": 0.0}))
+    assert not recent.is_used
+    recent.load_state_dict(upgrade_gossip_state({"step": 5, "mean_square_norm": 7.0}))
+    assert recent.is_used
+    assert float(recent.estimate_shared_norm(torch.tensor(1.0), workers=2)) == 2.0
+    assert float(recent.estimate_label_count(torch.tensor(6), batches=2)) == 6.0
 
 
 class Coin(torch.nn.Module):
@@ -69,40 +103,75 @@ class Coin(torch.nn.Module):
         return {"loss": 1000 * loss}
 
 
-class CoinForSequenceClassification(Coin):
-    """The same under the name of a classifier."""
-
-
-def train(folder, model, checkpoint=None):
+def train(folder, checkpoint=None):
     flags = {"max_steps": 150, "learning_rate": 0.05, "per_device_train_batch_size": 1, "logging_steps": 150}
     settings = runs.settings(folder, optim="accumadam", save_strategy="steps", save_steps=145, **flags)
     rows = [{"labels": label} for label in [1.0, 1.0, 1.0, 0.0] * 150]
-    DecentralizedTrainer(model, DecentralizedTrainingArguments(**settings), train_dataset=rows).train(
+    DecentralizedTrainer(Coin(), DecentralizedTrainingArguments(**settings), train_dataset=rows).train(
         checkpoint
     )
     return float(load_file(Path(folder, "checkpoint-150/model.safetensors"))["logit"].sigmoid())
 
 
+def train_loop(rank, folder, clip=None, start=0, is_papers_rule=False):
+    """Train a loop that saves its state five steps before its end. By default Accelerate clips."""
+    accelerator = Accelerator(cpu=True)
+    plugin = DecentralizedPlugin("aer").attach(accelerator)
+    coin = Coin()
+    model, optimizer = accelerator.prepare(coin, torch.optim.SGD(coin.parameters(), lr=1.0))
+    plugin.handles[0].recent_steps.is_used = not is_papers_rule
+    labels = (torch.rand(150, 1, generator=torch.Generator().manual_seed(rank)) < 0.75).float()
+    if start:
+        accelerator.load_state(folder)
+    for step in range(start, 150):
+        if step == 145 and not start:
+            accelerator.save_state(folder)
+        optimizer.param_groups[0]["lr"] = 0.3 * (1 - step / 150)
+        accelerator.backward(model(labels[step])["loss"])
+        (clip or accelerator.clip_grad_norm_)(model.parameters(), 1.0)
+        optimizer.step()
+        optimizer.zero_grad()
+    plugin.average_parameters()
+    return float(coin.logit.detach().sigmoid())
+
+
 def learn_beliefs(rank, folder):
-    whole = train(f"{folder}/whole", CoinForSequenceClassification())
-    resumed = train(f"{folder}/resumed", CoinForSequenceClassification(), f"{folder}/whole/checkpoint-145")
-    return whole, resumed, train(f"{folder}/own", Coin())
+    trainer = train(f"{folder}/whole"), train(f"{folder}/resumed", f"{folder}/whole/checkpoint-145")
+    loop = partial(train_loop, rank, f"{folder}/loop")
+    by_torch = loop(torch.nn.utils.clip_grad_norm_), loop(torch.nn.utils.clip_grad_norm_, start=145)
+    return trainer, by_torch, loop(), loop(is_papers_rule=True)
 
 
 @pytest.mark.processes
 def test_a_classifier_with_one_sample_on_each_worker_is_not_overconfident_and_resumes_exactly(tmp_path):
-    [(whole, resumed, by_own_norms)] = set(run(4, learn_beliefs, str(tmp_path)))
-    assert whole == pytest.approx(0.75, abs=0.1) and by_own_norms > 0.9
-    assert resumed == whole
+    [(trainer, by_torch, by_accelerate, by_own_norms)] = set(run(4, learn_beliefs, str(tmp_path)))
+    assert trainer[1] == trainer[0] == pytest.approx(0.75, abs=0.1)
+    assert by_torch[1] == by_torch[0] == pytest.approx(by_accelerate, abs=1e-4)
+    assert by_accelerate < 0.9 < 0.99 < by_own_norms
 
 
-def train_as_classifier(folder, library):
-    with (
-        patch.object(clipping, "_CLASSIFIERS", ("ForCausalLM",)),
-        jobs.open_trainer(folder, library, max_grad_norm=1e-3) as trainer,
-    ):
+def test_gradients_that_a_script_changes_unequally_are_left_as_they_are():
+    weights = [torch.nn.Parameter(torch.zeros(1)) for _ in range(2)]
+    _, handle = make_fakes(weights)
+    correction = clipping.TorchClipCorrection(SimpleNamespace(handles=[handle]))
+    correction.is_needed = True
+    for factors, expected in [
+        ((0.5, 0.5), (0.5, 0.5)),
+        ((0.1, 1.0), (0.1, 1.0)),
+        ((1.0, 1.0), (0.4**0.5,) * 2),
+    ]:
+        handle.optimizer.zero_grad()
+        sum(weights).backward()
+        for weight, factor in zip(weights, factors, strict=True):
+            weight.grad *= factor
+        handle.optimizer.step()
+        assert [float(weight.grad) for weight in weights] == pytest.approx(expected)
+
+
+def train_on_nodes(folder, library):
+    with jobs.open_trainer(folder, library, max_grad_norm=1e-3) as trainer:
         trainer.train()
-        return float(trainer.plugin.handles[0].recent_norms.mean_square), jobs.read_weights(trainer.model)
+        return trainer.plugin.handles[0].state_dict()["mean_square_norm"], jobs.read_weights(trainer.model)
 
 
 @pytest.mark.processes
@@ -110,7 +179,8 @@ def train_as_classifier(folder, library):
 @needs_fsdp_on_cpus
 def test_all_processes_of_a_node_clip_alike_under_every_library(tmp_path):
     node_runs.write_model(tmp_path / "model")
-    cases = {library: (train_as_classifier, {"library": library}) for library in ("DDP", "FSDP1", "FSDP2")}
+    libraries = ("DDP", "FSDP1", "FSDP2", "ZeRO-2", "ZeRO-3")
+    cases = {library: (train_on_nodes, {"library": library}) for library in libraries}
     results = node_runs.run_on_nodes(2, tmp_path, cases)
     for library in cases:
         squares = [square for square, _ in results[library]]

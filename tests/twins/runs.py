@@ -7,6 +7,7 @@ import traceback
 from contextlib import contextmanager
 from itertools import product
 from typing import NamedTuple
+from unittest.mock import patch
 
 import torch
 import torch.distributed as dist
@@ -15,6 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 from transformers import PrinterCallback, Trainer, TrainerCallback, TrainingArguments
 
 from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments
+from hf_decentral.sync.gossip.norms import RecentSteps
 from hf_decentral.sync.replicas.parameters import is_dtensor
 from tests.plugin.deepspeed import runs as zero
 from tests.plugin.fsdp import jobs
@@ -128,7 +130,8 @@ def name_library(model):
 
 def train(folder, job, settings=None, checkpoint=None, **changed):
     """Return the final weights, after checking that the job ran as it was meant to."""
-    with launch(job):
+    # By default a node's last steps stand in for the other node, which here has this very step's batch.
+    with launch(job), patch.object(RecentSteps, "is_used", False):
         trainer = make_trainer(folder, job, settings, **changed)
         start = read_weights(trainer.model)
         trainer.train(checkpoint)

@@ -1,32 +1,68 @@
-"""Estimate, without communicating, the gradient norm by which all gossiping workers would clip together.
+"""Estimate, without communicating, the gradient norm and the label count that All-Reduce shares.
 
 All-Reduce scales every worker's gradient by one factor. A worker that clips by its own norm gives a batch
-with a confident mistake no more weight than an easy one, which makes a classifier overconfident. So its
-last batches stand in for the other workers' batches of this step.
+with a confident mistake no more weight than an easy one, and one that divides by its own label count gives
+a long text no more weight than a short one. So its last batches stand in for the other workers' batches.
 """
 
 from __future__ import annotations
 
+from typing import Any
+
 import torch
 from torch import Tensor
 
+_NORM = "mean_square_norm"
+_LABELS = "mean_labels"
+_LABEL_WINDOW = 32  # in steps; a batch is part of its own divisor, so a short window favours short batches
 
-class RecentNorms:
-    """A moving average of one worker's squared gradient norms, over as many steps as there are workers.
+
+class RecentSteps:
+    """Moving averages over one worker's last steps.
 
     Attributes:
-        mean_square: that average, or 0 before the first gradient. It stays on the norms' device.
+        means: the averages by name. They stay on the device, since reading them would wait for it.
+        is_used: false for the paper's rules, under which a worker takes its own norm and count. A resumed
+            run keeps it.
     """
 
-    def __init__(self, mean_square: float = 0.0) -> None:
-        self.mean_square = torch.tensor(mean_square, dtype=torch.float32)
+    is_used = True
 
-    def estimate_shared_norm(self, norm: Tensor, workers: int) -> Tensor:
-        """Add this step's norm, and return the estimated root mean square of all workers' norms."""
+    def __init__(self) -> None:
+        self.means: dict[str, Tensor] = {}
+        self._counted_steps = 0
+
+    def estimate_shared_norm(self, norm: Tensor, workers: int, part: str = "") -> Tensor:
+        """Add this step's norm, and return the estimated root mean square of all workers' norms.
+
+        Args:
+            part: names the gradients, unless they are all of the optimizer's.
+        """
         square = norm.detach().float().square()
-        before = self.mean_square.to(square.device)
+        before = self.means.get(_NORM + part)
+        before = torch.zeros_like(square) if before is None else before.to(square.device)
         others = torch.where(before > 0, before, square)
         # Without the cap, one spike would shrink this worker's gradients for many steps.
         after = others.lerp(torch.minimum(square, workers * others), 1 / workers)
-        self.mean_square = torch.where(square.isfinite(), after, before)
+        self.means[_NORM + part] = torch.where(square.isfinite(), after, before)
         return ((square + (workers - 1) * others) / workers).sqrt()
+
+    def estimate_label_count(self, count: Tensor, batches: int) -> Tensor:
+        """Add the label count of a step's micro-batches, and return the mean count of so many."""
+        per_batch = count.float() / batches
+        before = self.means.get(_LABELS, per_batch).to(count.device)
+        self._counted_steps += 1
+        self.means[_LABELS] = before.lerp(per_batch, 1 / min(self._counted_steps, _LABEL_WINDOW))
+        return (self.means[_LABELS] * batches).clamp(min=1)  # the first batch may have no label
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the entries of gossip's state that an exact resume needs."""
+        means = {name: float(mean) for name, mean in self.means.items()}
+        return means | {"counted_steps": self._counted_steps, "uses_estimates": self.is_used}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore the averages from gossip's state. Those that it lacks start as in a new run."""
+        names = [name for name in state if name.startswith((_NORM, _LABELS))]
+        self.means = {name: torch.tensor(float(state[name]), dtype=torch.float32) for name in names}
+        self._counted_steps = int(state.get("counted_steps", 0))
+        self.is_used = bool(state.get("uses_estimates", self.is_used))

@@ -233,6 +233,9 @@ class PretrainingHarness:
         self._model, self._optimizer, scheduler = plugin.accelerator.prepare(model, optimizer, scheduler)
         if uses_ddp and not is_quantized(plugin.averaging):
             restore_torch_reducer(self._model)  # the baselines are torch's own DDP
+        if settings.paper_protocol:  # the paper clips by each worker's own norm
+            for handle in plugin.handles:
+                handle.recent_steps.is_used = False
         given_flags = {name: value for name, value in asdict(settings).items() if value is not None}
         plugin.accelerator.init_trackers("logs", config=given_flags)
         step_contexts = self.mean_batch_size * settings.gradient_accumulation_steps * plugin.processes

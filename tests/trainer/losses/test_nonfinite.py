@@ -17,17 +17,18 @@ METHODS = [{"topology": "ring"}, {"averaging": "stream(3, 2)", "hosts": "1,1"}]
 
 
 def make_failing_trainer(rank, folder, factor, bad_steps, **how):
-    """Return a Trainer whose worker 1 multiplies some losses by ``factor``, and its list of finite losses."""
+    """Return a Trainer whose worker 1 multiplies some losses by ``factor``, and its weighted finite losses."""
     trainer = runs.shallow_trainer(folder, **how)
     finite = []
 
-    def spoil(module, args, output):
+    def spoil(module, args, kwargs, output):
         if rank == 1 and trainer.state.global_step + 1 in bad_steps:
             output.loss = output.loss * factor
         else:
-            finite.append((trainer.state.global_step + 1, output.loss.item()))
+            weight = kwargs["labels"][:, 1:].ne(-100).sum() / kwargs["num_items_in_batch"]
+            finite.append((trainer.state.global_step + 1, (output.loss / weight).item(), weight.item()))
 
-    trainer.model.register_forward_hook(spoil)
+    trainer.model.register_forward_hook(spoil, with_kwargs=True)
     return trainer, finite
 
 
@@ -36,7 +37,8 @@ def _log_finite_losses(rank, folder):
         trainer, finite = make_failing_trainer(rank, folder, factor, range(4, 8), max_steps=7, **how)
         trainer.train()
         finite = [entry for part in trainer.plugin.handler.gather(finite) for entry in part]
-        means = [fmean(loss for step, loss in finite if end - 2 < step <= end) for end in (2, 4, 6, 8)]
+        windows = [[entry[1:] for entry in finite if end - 2 < entry[0] <= end] for end in (2, 4, 6, 8)]
+        means = [fmean(*zip(*window, strict=True)) for window in windows]
         *entries, final = trainer.state.log_history
         assert [entry["loss"] for entry in entries] == pytest.approx(means[:3], rel=1e-5)
         assert final["train_loss"] == pytest.approx((2 * sum(means[:3]) + means[3]) / 7, rel=1e-5)
