@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 import pytest
@@ -54,12 +55,15 @@ def _trained(rank: int, folder: str, rows: list[int]) -> dict[str, Any]:
     return {"seen": replicas.seen, "rows": read, "rates": rates.seen, "told": messages, "rounds": rounds}
 
 
-def _gradient(at: Tensor, rows: list[Any]) -> Tensor:
-    """The gradient of the mean over all tokens of these rows."""
+def _second_gradient(at: Tensor, both_steps: list[Any]) -> Tensor:
+    """The gradient of the sum over the second step's tokens, divided by the mean count of so many rows."""
+    rows = both_steps[8:]
+    counts = [int(row["labels"][1:].ne(-100).sum()) for row in both_steps]
+    share = fmean(counts[8:]) / fmean([fmean(counts[:8]), fmean(counts[8:])])
     net = model()
     torch.nn.utils.vector_to_parameters(at, net.parameters())
     net(**{name: torch.stack([row[name] for row in rows]) for name in rows[0]}).loss.backward()
-    return torch.cat([p.grad.flatten() for p in net.parameters() if p.grad is not None])
+    return share * torch.cat([p.grad.flatten() for p in net.parameters() if p.grad is not None])
 
 
 @needs_exact_losses
@@ -71,7 +75,7 @@ def test_the_last_window_is_one_batch_of_what_is_left(tmp_path: Path) -> None:
         assert item["rounds"] == [2] and len(item["seen"]) == 2 and len(item["rows"]) == 14
         assert item["rates"] == [(1e-2, 1e-2), (5e-3, 5e-3)] and item["told"] == [1e-2, 5e-3]
         # x(2) = mean of x(1), minus the rate times the gradient at this worker's own x(1)
-        by_hand = mean - 5e-3 * _gradient(item["seen"][0], item["rows"][8:])
+        by_hand = mean - 5e-3 * _second_gradient(item["seen"][0], item["rows"])
         torch.testing.assert_close(item["seen"][1], by_hand, atol=1e-6, rtol=0)
 
 
@@ -82,6 +86,6 @@ def test_workers_of_unequal_length_fill_the_same_windows(tmp_path: Path) -> None
     for item in results:
         assert item["rounds"] == [2]
         mean = torch.stack([other["seen"][0] for other in results]).mean(0)
-        by_hand = mean - 5e-3 * _gradient(item["seen"][0], item["rows"][8:10])
+        by_hand = mean - 5e-3 * _second_gradient(item["seen"][0], item["rows"][:10])
         torch.testing.assert_close(item["seen"][1], by_hand, atol=1e-6, rtol=0)
     assert not torch.equal(weights(model()), results[0]["seen"][0])

@@ -17,7 +17,7 @@ METHODS = [{"topology": "ring"}, {"averaging": "stream(3, 2)", "hosts": "1,1"}]
 
 
 def make_failing_trainer(rank, folder, factor, bad_steps, **how):
-    """Return a Trainer whose worker 1 multiplies some losses by ``factor``, and its weighted finite losses."""
+    """Return a Trainer whose worker 1 multiplies some losses by ``factor``, and its finite losses."""
     trainer = runs.shallow_trainer(folder, **how)
     finite = []
 
