@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
@@ -10,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from torch.utils.data import DataLoader
 
 from hf_decentral.job.checkpoint.clipping import record_gradient_clipping
-from hf_decentral.plugin.clipping import TorchClipCorrection, clip_gradients
+from hf_decentral.plugin.clipping import clip_gradients, list_gossiping_handles
 from hf_decentral.plugin.membership import Membership
 from hf_decentral.plugin.wrapping import call_with_replaced_method, refuse_patched_checkpoint_methods
 from hf_decentral.sync.gossip.reads.patches import use_local_weights
@@ -24,7 +23,6 @@ if TYPE_CHECKING:
         """What these methods use of the DecentralizedPlugin, which imports this module."""
 
         _shard_was_called: bool
-        _torch_clipping: TorchClipCorrection | None
 
         def steps(self, total: int, start: int | None, same: Mapping[str, object] | None) -> Iterator[int]:
             """Yield the number of each optimizer step."""
@@ -37,7 +35,6 @@ class TrainingLoopHelpersMixin:
     """Shards and balances a loop's data, counts its steps, and saves its state."""
 
     _shard_was_called = False
-    _torch_clipping: TorchClipCorrection | None = None
 
     def shard(self: Plugin, dataset: Any) -> Any:
         """Return this host's share of a DataLoader or data set in an elastic run; otherwise all of it.
@@ -123,11 +120,8 @@ class TrainingLoopHelpersMixin:
     def _clip_and_record_norm(
         self: Plugin, original: Method, parameters: Any, max_norm: Any, *args: Any, **kwargs: Any
     ) -> Any:
-        if self._torch_clipping is not None and max_norm != math.inf:
-            self._torch_clipping.is_needed = False
-        norm = clip_gradients(
-            self.accelerator, self.handler.handles, original, parameters, max_norm, *args, **kwargs
-        )
+        handles = list_gossiping_handles(self.handler)
+        norm = clip_gradients(self.accelerator, handles, original, parameters, max_norm, *args, **kwargs)
         record_gradient_clipping(self.accelerator, max_norm, norm)
         return norm
 

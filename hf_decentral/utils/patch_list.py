@@ -226,11 +226,6 @@ PATCHES = {
             "runtime.zero.stage_1_and_2.DeepSpeedZeroOptimizer.step",
             "ZeRO has step hooks",
         ),
-        Patch(
-            "plugin.deepspeed",
-            "runtime.zero.stage_1_and_2.DeepSpeedZeroOptimizer.unscale_and_clip_grads",
-            "ZeRO takes the norm to clip by",
-        ),
     ],
     "trl": [
         Patch("trainer.trl.reference", "trainer.dpo_trainer.prepare_fsdp", "TRL shards by layer", "ignore"),

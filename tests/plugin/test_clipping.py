@@ -113,8 +113,8 @@ def train(folder, checkpoint=None):
     return float(load_file(Path(folder, "checkpoint-150/model.safetensors"))["logit"].sigmoid())
 
 
-def train_loop(rank, folder, clip=None, start=0, is_papers_rule=False):
-    """Train a loop that saves its state five steps before its end. By default Accelerate clips."""
+def train_loop(rank, folder, start=0, is_papers_rule=False):
+    """Train a loop that saves its state five steps before its end."""
     accelerator = Accelerator(cpu=True)
     plugin = DecentralizedPlugin("aer").attach(accelerator)
     coin = Coin()
@@ -128,7 +128,7 @@ def train_loop(rank, folder, clip=None, start=0, is_papers_rule=False):
             accelerator.save_state(folder)
         optimizer.param_groups[0]["lr"] = 0.3 * (1 - step / 150)
         accelerator.backward(model(labels[step])["loss"])
-        (clip or accelerator.clip_grad_norm_)(model.parameters(), 1.0)
+        accelerator.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()
         optimizer.zero_grad()
     plugin.average_parameters()
@@ -138,34 +138,14 @@ def train_loop(rank, folder, clip=None, start=0, is_papers_rule=False):
 def learn_beliefs(rank, folder):
     trainer = train(f"{folder}/whole"), train(f"{folder}/resumed", f"{folder}/whole/checkpoint-145")
     loop = partial(train_loop, rank, f"{folder}/loop")
-    by_torch = loop(torch.nn.utils.clip_grad_norm_), loop(torch.nn.utils.clip_grad_norm_, start=145)
-    return trainer, by_torch, loop(), loop(is_papers_rule=True)
+    return trainer, (loop(), loop(start=145)), loop(is_papers_rule=True)
 
 
 @pytest.mark.processes
 def test_a_classifier_with_one_sample_on_each_worker_is_not_overconfident_and_resumes_exactly(tmp_path):
-    [(trainer, by_torch, by_accelerate, by_own_norms)] = set(run(4, learn_beliefs, str(tmp_path)))
+    [(trainer, loop, by_own_norms)] = set(run(4, learn_beliefs, str(tmp_path)))
     assert trainer[1] == trainer[0] == pytest.approx(0.75, abs=0.1)
-    assert by_torch[1] == by_torch[0] == pytest.approx(by_accelerate, abs=1e-4)
-    assert by_accelerate < 0.9 < 0.99 < by_own_norms
-
-
-def test_gradients_that_a_script_changes_unequally_are_left_as_they_are():
-    weights = [torch.nn.Parameter(torch.zeros(1)) for _ in range(2)]
-    _, handle = make_fakes(weights)
-    correction = clipping.TorchClipCorrection(SimpleNamespace(handles=[handle]))
-    correction.is_needed = True
-    for factors, expected in [
-        ((0.5, 0.5), (0.5, 0.5)),
-        ((0.1, 1.0), (0.1, 1.0)),
-        ((1.0, 1.0), (0.4**0.5,) * 2),
-    ]:
-        handle.optimizer.zero_grad()
-        sum(weights).backward()
-        for weight, factor in zip(weights, factors, strict=True):
-            weight.grad *= factor
-        handle.optimizer.step()
-        assert [float(weight.grad) for weight in weights] == pytest.approx(expected)
+    assert loop[1] == loop[0] < 0.9 < 0.99 < by_own_norms
 
 
 def train_on_nodes(folder, library):

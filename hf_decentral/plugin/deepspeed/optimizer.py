@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import ChainMap
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from functools import partial
 from itertools import count
 from typing import Any, cast
 
@@ -28,10 +27,6 @@ from hf_decentral.sync.gossip.registry import find_gossip_handle
 from hf_decentral.sync.replicas.parameters import get_params
 from hf_decentral.sync.transport import messages
 from hf_decentral.utils.log import warn_once
-from hf_decentral.utils.method_wrappers import Method
-
-# ZeRO's methods that take a buffer and the norm. Only stage 3 has the second.
-_CLIPPING_METHODS = ("unscale_and_clip_grads", "_grad_scale_for_cpu_adam")
 
 
 class ZeroOptimizer(Optimizer):
@@ -62,10 +57,8 @@ class ZeroOptimizer(Optimizer):
         slices.attach(self)
         self._update = self._zero.step
         self._zero.step = self._step_with_hooks
-        self._shared_norm: Tensor | None = None  # of this step
-        for name in _CLIPPING_METHODS:
-            if hasattr(self._zero, name):
-                setattr(self._zero, name, partial(self._clip_by_shared_norm, getattr(self._zero, name)))
+        self._clipping_correction: Tensor | None = None  # of this step
+        self.flat_optimizer.register_step_pre_hook(self._clip_by_shared_norm)
 
     def _list_buffers(self, group: int) -> list[FlatBuffer]:
         return [buffer for buffer in self._buffers if buffer.group == group]
@@ -91,23 +84,26 @@ class ZeroOptimizer(Optimizer):
 
     def step(self, closure: Any = None) -> Any:
         """Take ZeRO's step. A gossiping node whose gradients overflow still averages, and stays in step."""
-        self._shared_norm = None
+        self._clipping_correction = None
         self._update()
         if self._zero.overflow and find_gossip_handle(self) is not None:
             self._slices.copy_to_model()
             self._engine.skipped_steps += 1
             self._zero.overflow = False  # or only this node's schedule would wait
 
-    def _clip_by_shared_norm(self, original: Method, gradients: Any, scaled_norm: Any) -> Any:
-        """Give ZeRO's clipping of one buffer the estimated norm of all gossiping nodes."""
+    def _clip_by_shared_norm(self, flat_optimizer: Optimizer, *_: Any) -> None:
+        """Rescale a buffer that ZeRO has clipped by this node's norm, for the estimated norm of all nodes."""
         handle = find_gossip_handle(self)
-        if handle is None or not shares_estimates(handle) or self._zero.clip_grad <= 0:
-            return original(gradients, scaled_norm)
-        scale = self._zero.loss_scale
-        if self._shared_norm is None:
-            norm = torch.as_tensor(scaled_norm) / scale
-            self._shared_norm = handle.recent_steps.estimate_shared_norm(norm, handle.workers)
-        return original(gradients, self._shared_norm * scale)
+        max_norm = self._zero.clip_grad
+        if handle is None or not shares_estimates(handle) or max_norm <= 0:
+            return
+        if self._clipping_correction is None:
+            norm = torch.as_tensor(self._zero._global_grad_norm)
+            shared_norm = handle.recent_steps.estimate_shared_norm(norm, handle.workers)
+            self._clipping_correction = norm.clamp(min=max_norm) / shared_norm.clamp(min=max_norm)
+        for buffer in get_params(flat_optimizer):
+            if buffer.grad is not None:
+                buffer.grad.mul_(self._clipping_correction.to(buffer.device))
 
     def edit_master_weights(self) -> AbstractContextManager[None]:
         """Return a context whose changes to the master weights reach the model. Collective in the node."""
