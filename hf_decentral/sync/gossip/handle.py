@@ -18,7 +18,7 @@ from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.gossip.averaging.base import GossipPlan
 from hf_decentral.sync.gossip.bucket_exchange import BucketExchange
 from hf_decentral.sync.gossip.exchange import WeightExchange
-from hf_decentral.sync.gossip.norms import RecentNorms
+from hf_decentral.sync.gossip.norms import RecentSteps
 from hf_decentral.sync.gossip.reads.patches import use_local_weights
 from hf_decentral.sync.gossip.step import GossipStep
 from hf_decentral.sync.gossip.stream.exchange import Stream
@@ -69,7 +69,7 @@ class Gossip(GossipStep):
         self.before_collective: Callable[[], None] = lambda: None
         self._is_in_rescue_save = False
         self.one_model: _OneModel | None = None
-        self.recent_norms = RecentNorms()
+        self.recent_steps = RecentSteps()
         self.exchange = _create_weight_exchange(self)
         registry.register_gossip_handle(self)
 
@@ -336,7 +336,7 @@ class Gossip(GossipStep):
             "averaging": self.plan.averaging,
             "bucket_mb": self.plan.bucket_mb,
             "delay": self.plan.delay,
-            "mean_square_norm": float(self.recent_norms.mean_square),
+            **self.recent_steps.state_dict(),
             **self.slices.state_dict(),
             **self.exchange.state_dict(is_for_all_workers=self._holds_mean or self._is_in_rescue_save),
         }
@@ -358,7 +358,7 @@ class Gossip(GossipStep):
         self.exchange.load_state_dict(self.slices.drop_state_saved_for_other_slices(state))
         self.step = int(state["step"])
         self.skipped = int(state["skipped"])
-        self.recent_norms = RecentNorms(float(state.get("mean_square_norm", 0.0)))
+        self.recent_steps.load_state_dict(state)
         if self.one_model is not None:
             self.one_model.is_equal = False  # each worker may resume from weights of its own
 
