@@ -57,8 +57,6 @@ class RunLifecycle:
     ) -> None:
         handler.state.began_under_auto = settings.method == AUTO
         self.report = self.report_class(handler, settings, accelerator.trackers if accelerator else ())
-        # A script without an Accelerator builds its DDP wrapper itself, so it cannot gossip.
-        self.report.record.can_gossip = accelerator is not None
         project_dir = accelerator.project_dir if accelerator else None
         self.report.output_dir = str(project_dir or find_output_dir(sys.argv[1:]))
         self.comparison = MachineComparison(handler.state)

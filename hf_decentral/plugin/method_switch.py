@@ -2,6 +2,9 @@
 
 Such a run begins under All-Reduce, whose chooser times the first steps (``sync/allreduce/choice.py``). This
 module gives that chooser the stream as one more candidate, and carries out what it cannot do by itself.
+
+Gossip lets the workers' weights differ, which a script may not expect. So the run takes the stream only
+where it knows the whole loop: in a Trainer in which ``trainer/own_code.py`` finds no unknown code.
 """
 
 from __future__ import annotations
@@ -27,7 +30,7 @@ from hf_decentral.plugin.backend import NodeBackend, make_stock_settings
 from hf_decentral.plugin.lifecycle import RunLifecycle
 from hf_decentral.sync.allreduce.choice import RunConditions, StreamOffer, are_known_optimizers
 from hf_decentral.sync.allreduce.look_ahead import is_adam
-from hf_decentral.sync.allreduce.low_bit_rule import SEVERAL_MEANS, SEVERAL_OPTIMIZERS, find_gradient_edits
+from hf_decentral.sync.allreduce.low_bit_rule import find_gradient_edits
 from hf_decentral.sync.allreduce.reducer.owners import find_synchronizer
 from hf_decentral.sync.allreduce.reducer.wrapper import name_feature_of_torch_reducer
 from hf_decentral.sync.chooser.ranking import Cost
@@ -36,6 +39,7 @@ from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.handlers.gathered_loss import watch_for_gathered_loss
+from hf_decentral.sync.handlers.state import OWN_LOOP
 from hf_decentral.sync.replicas.parameters import get_trainable_shards
 from hf_decentral.sync.transport.pinned import has_free_host_memory
 from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install_wrappers, wraps_method
@@ -142,12 +146,15 @@ class MethodSwitch:
         plugin = self._plugin
         if not (plugin.settings.chooses_method and is_stream(manifest.get("averaging", PLAIN))):
             return
-        if any(plugin.handler.gather(plugin.handler.state.gossip_obstacle)):
+        state = plugin.handler.state
+        figures = (manifest.get(choices.CHOSEN_FOR) or {}).get("figures", {})
+        has_new_code = figures.get("needs_known_loop") and state.unknown_code
+        if any(plugin.handler.gather(state.gossip_obstacle or has_new_code)):
             return
         plugin.lifecycle.find_machines(model)
         plugin.lifecycle.measure_link(plugin.accelerator.device)
-        if choices.keeps_choice(plugin.handler.state, manifest):
-            choices.restore_choice(plugin.handler.state, manifest, manifest["averaging"])
+        if choices.keeps_choice(state, manifest):
+            choices.restore_choice(state, manifest, manifest["averaging"])
             plugin.continue_with_stream(manifest["averaging"], model)
 
     def _predict_stream(self, conditions: RunConditions, computing: float, int4_work: float) -> StreamOffer:
@@ -163,32 +170,41 @@ class MethodSwitch:
         # A turn of all weights takes about as long as a step's gradients in int4, which were timed.
         work = {"quantizing_seconds": int4_work, "factorizing_seconds": FACTORIZING_COST * int4_work}
         row = predict_stream(replace(job, stream_figures=work))
-        local = row.codec, row.step_seconds, row.steps_to_same_loss, self._find_stream_obstacle(conditions)
-        offers = handler.gather(local)
-        averaging, seconds, ratio, _ = offers[0]
-        return StreamOffer(averaging, Cost(seconds, ratio), max(offer[-1] for offer in offers))
+        cost = Cost(row.step_seconds, row.steps_to_same_loss)
+        offers = handler.gather((row.codec, cost, self._find_stream_obstacle(), self._find_doubt(conditions)))
+        schedules, costs, obstacles, doubts = zip(*offers, strict=True)
+        return StreamOffer(schedules[0], costs[0], max(obstacles), max(doubts))
 
-    def _find_stream_obstacle(self, conditions: RunConditions) -> str:
-        """Return what this worker's script does that gossip would break or change; or nothing."""
+    def _find_stream_obstacle(self) -> str:
+        """Return why this worker cannot run streamed gossip, whatever its loop does; or nothing."""
         handler = self._plugin.handler
-        kinds = handler.state.optimizer_types
+        if handler.state.gossip_obstacle:
+            return handler.state.gossip_obstacle
+        for model in map(unwrap_compiled, handler.models):
+            if isinstance(model, DistributedDataParallel) and not find_synchronizer(model):
+                return "DDP's static_graph or join()"
         shards = [shard for optimizer in handler.optimizers for shard in get_trainable_shards(optimizer)]
-        models = list(map(unwrap_compiled, handler.models))
-        wrappers = [model for model in models if isinstance(model, DistributedDataParallel)]
+        if any(shard.is_complex() for shard in shards):
+            return "complex parameters"
         shared_model_bytes = torch.float32.itemsize * sum(shard.numel() for shard in shards)
-        is_adam_like = bool(kinds) and (all(map(is_adam, kinds)) or are_known_optimizers(kinds))
-        obstacles = {
-            SEVERAL_OPTIMIZERS: len(kinds) > 1,
-            "several models": len(handler.quantized_reducers) > 1,
-            SEVERAL_MEANS: conditions.has_several_means,
-            conditions.optimizer or "an optimizer that was not prepared": not is_adam_like,
-            "a backward pass outside accelerator.backward()": not self._is_in_backward,
-            "DDP's static_graph or join()": not all(map(find_synchronizer, wrappers)),
-            "complex parameters": any(shard.is_complex() for shard in shards),
-            "a lack of host memory": not has_free_host_memory(shared_model_bytes),
-        }
-        found = (name for name, applies in obstacles.items() if applies)
-        return handler.state.gossip_obstacle or next(found, "") or find_gradient_edits(conditions.models)
+        return "" if has_free_host_memory(shared_model_bytes) else "a lack of host memory"
+
+    def _find_doubt(self, conditions: RunConditions) -> str:
+        """Return a clause on what ``auto`` does not know about this worker's loop; or nothing."""
+        handler = self._plugin.handler
+        code = handler.state.unknown_code or find_gradient_edits(conditions.models)
+        if code:
+            doubt = f"{code} may rely on equal weights on all machines"
+            if handler.state.unknown_code not in ("", OWN_LOOP):
+                doubt += ". If it does not, set trainer.tolerates_gossip = True"
+            return doubt
+        kinds = handler.state.optimizer_types
+        if len(kinds) != 1 or not (is_adam(kinds[0]) or are_known_optimizers(kinds)):
+            return f"its loss was measured with one Adam or AdamW, and this job has {conditions.optimizer}"
+        # A declared step may have any shape, but the switch needs that of the Trainer's.
+        if conditions.has_several_means or len(handler.quantized_reducers) > 1 or not self._is_in_backward:
+            return "a step does not average one model's gradients once, in accelerator.backward()"
+        return ""
 
 
 def find_compression_obstacle(handler: SyncHandler, model: nn.Module) -> str:

@@ -9,13 +9,16 @@ from typing import Any
 
 from hf_decentral.job.checkpoint.disks import Gather
 from hf_decentral.job.checkpoint.workers import warn_if_replicas_differ
+from hf_decentral.sync.handlers.state import OWN_LOOP
 from hf_decentral.trainer import arguments, data, losses
 from hf_decentral.trainer.checkpoints.read import states
 from hf_decentral.trainer.checkpoints.read.train_calls import TrainCall
 from hf_decentral.trainer.features import InstalledFeatures
 from hf_decentral.trainer.interface import PluginTrainer
+from hf_decentral.trainer.own_code import find_unknown_code
 from hf_decentral.trainer.residuals import QuantizationResidualCache
 from hf_decentral.utils.launched import declare_checkpoint_folder
+from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.method_wrappers import Method
 
 
@@ -51,6 +54,7 @@ class TrainerLifecycle:
             trainer.plugin.handler.close()  # The stock Trainer will replace the model and the optimizer.
 
         try:
+            self._record_unknown_code()  # It decides whether a checkpoint's stream is taken up.
             with self._checkpoint_patches.loader.resume(resume_from_checkpoint) as call:
                 self._match_optimizer_to_checkpoint(call.checkpoint, gather)
                 self._begin_train_call(call.checkpoint)
@@ -59,6 +63,7 @@ class TrainerLifecycle:
             report_metrics = trainer.plugin.report.finish(log=False)
         finally:
             trainer.plugin.report.discard_statistics()
+            trainer.plugin.handler.state.unknown_code = OWN_LOOP
 
         # Our log() has added these figures too, but a subclass may have given it a copy of the metrics.
         getattr(result, "metrics", {}).update(report_metrics)
@@ -85,6 +90,7 @@ class TrainerLifecycle:
             prepared = original(max_steps, loader, checkpoint)
 
         plugin = trainer.plugin
+        self._record_unknown_code()  # The optimizer exists now, and a search has attached a new plugin.
         tell_accumadam_total_steps(trainer.optimizer, max_steps)
         # accelerator.prepare() would start the run too, but a second train() does not call it.
         plugin.lifecycle.start(trainer.model, trainer.accelerator.device)
@@ -110,6 +116,16 @@ class TrainerLifecycle:
         # With save_total_limit=1 the stock method deletes a checkpoint, which has to happen on each disk.
         with self._checkpoint_patches.saver.set_should_save_on_writer_ranks():
             return original(*args, **kwargs)
+
+    def _record_unknown_code(self) -> None:
+        """Tell ``method=auto`` whether it knows the whole loop."""
+        state = self._trainer.plugin.handler.state
+        state.unknown_code = find_unknown_code(self._trainer)
+        if state.unknown_code and state.choice and state.choice.needs_known_loop:
+            warn_once(
+                f"method=auto chose gossip in an earlier train(), and keeps it, but {state.unknown_code} is "
+                "new and may rely on equal weights on all machines. If it does, make a new Trainer."
+            )
 
     def _match_optimizer_to_checkpoint(self, checkpoint: str | None, gather: Gather) -> None:
         """Use the default AdamW again if ``--algorithm`` replaced it, but the checkpoint has its state."""

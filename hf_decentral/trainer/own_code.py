@@ -2,13 +2,81 @@
 
 from __future__ import annotations
 
+import inspect
+
 import torch
 from torch import nn
-from transformers import Trainer
+from transformers import Trainer, TrainerCallback
 
 from hf_decentral.job.balance.heads import STOCK, is_defined_in, is_method_defined_in
 
 LIBRARIES = (*STOCK, "torch.", "accelerate.", "peft.", "trl.", "bitsandbytes.", "kernels.")
+
+# method=auto takes gossip only in a Trainer whose code is all allowed by the next lists, or declared.
+_LOOP_LIBRARIES = (*STOCK, "torch.", "accelerate.", "contextlib")  # the last three decorate methods
+_TESTED_TRL = "trl.trainer.", "trl.extras."
+_TRL_LOGGERS = "RichProgressCallback", "LogCompletionsCallback", "WeaveCallback"  # the rest average weights
+# A script may replace these methods. They build the run, load its data, or see only the workers' mean.
+_METHODS_OUTSIDE_STEPS = {
+    "__init__", "create_optimizer", "create_scheduler", "create_optimizer_and_scheduler",
+    "get_optimizer_cls_and_kwargs", "get_decay_parameter_names", "create_model_card",
+    "get_train_dataloader", "get_eval_dataloader", "get_test_dataloader", "_get_dataloader",
+    "_get_train_sampler", "_get_eval_sampler", "_set_signature_columns_if_needed", "_remove_unused_columns",
+    "_prepare_dataset", "evaluate", "evaluation_loop", "predict", "prediction_step", "save_model", "_save",
+}  # fmt: skip
+_EVENTS_OUTSIDE_TRAINING = "on_init_end", "on_train_end"
+
+
+def find_unknown_code(trainer: Trainer) -> str:
+    """Return a phrase for the first code that runs in training and may rely on equal workers; or nothing.
+
+    A script declares its code harmless with ``tolerates_gossip = True``: on a callback for that one, and on
+    the Trainer for all.
+    """
+    if _is_declared(trainer):
+        return ""
+    libraries: tuple[str, ...] = _LOOP_LIBRARIES
+    bases = type(trainer).__mro__
+    if any(base.__module__.startswith("trl.") for base in bases):
+        from hf_decentral.trainer.trl.table import is_version_tested
+
+        if not is_version_tested():
+            return "this version of TRL"
+        libraries += _TESTED_TRL
+
+    # A method that only a subclass has can run only if a replaced one calls it.
+    names = {name for base in bases if base.__module__.startswith(libraries) for name in vars(base)}
+    for owner in (trainer, *bases):
+        for name in sorted(vars(owner).keys() & names - _METHODS_OUTSIDE_STEPS):
+            method = vars(owner)[name]
+            is_method = not name.startswith("__") and inspect.isfunction(getattr(type(trainer), name))
+            if is_method and not is_defined_in(getattr(method, "__func__", method), libraries):
+                return f"the method {type(trainer).__name__}.{name}()"
+    if trainer.compute_loss_func:
+        return "the function compute_loss_func"
+
+    events = [name for name in vars(TrainerCallback) if name.startswith("on_")]
+    events = [name for name in events if name not in _EVENTS_OUTSIDE_TRAINING]
+    for callback in trainer.callback_handler.callbacks:
+        kind = type(callback)
+        is_logger = kind.__module__.startswith(_TESTED_TRL) and kind.__name__ in _TRL_LOGGERS
+        is_stock = all(is_method_defined_in(callback, event, _LOOP_LIBRARIES) for event in events)
+        if not (is_stock or is_logger or _is_declared(callback)):
+            return f"the callback {kind.__name__}"
+
+    # The optimizer's class is checked with the choice, since DeepSpeed may replace it.
+    optimizer = getattr(trainer.optimizer, "optimizer", trainer.optimizer)
+    attributes = getattr(optimizer, "__dict__", {})
+    code = [attributes[name] for name in ("step", "zero_grad") if name in attributes]
+    code += attributes.get("_optimizer_step_pre_hooks", {}).values()
+    code += attributes.get("_optimizer_step_post_hooks", {}).values()
+    if not all(is_defined_in(function, (*LIBRARIES, "deepspeed.")) for function in code):
+        return "a hook on the optimizer"
+    return ""
+
+
+def _is_declared(target: object) -> bool:
+    return getattr(target, "tolerates_gossip", False) is True
 
 
 def find_custom_callback(trainer: Trainer, *events: str) -> str:

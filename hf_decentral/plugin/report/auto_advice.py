@@ -64,14 +64,14 @@ class AutoOffer:
         )
 
 
-def find_auto_offer(handler: SyncHandler, settings: Settings, can_gossip: bool) -> AutoOffer | None:
+def find_auto_offer(handler: SyncHandler, settings: Settings) -> AutoOffer | None:
     """Return the offer for a run whose method is not ``auto`` or ``off``; None if it cannot take it."""
     state = handler.state
     if settings.lighthouse or settings.algorithm or state.link is None:
         return None
     job = read_job(state, handler.optimizers, range(state.machines.num_hosts))
     job = replace(job, has_accumadam=False)  # as choose_automatic takes it
-    if not can_gossip:
+    if state.unknown_code:  # auto would not gossip
         job = replace(job, given_ratios={GOSSIP: math.inf})
 
     if handler.streams:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from hf_decentral.sync.chooser.ranking import SAME_LOSS_RATIO, Choice
+from hf_decentral.sync.chooser.ranking import SAME_LOSS_RATIO, WORTH_MORE_STEPS, Choice
 from hf_decentral.sync.codecs.gradients import formats
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.handlers.state import RunState
@@ -54,7 +54,7 @@ def describe_choice(
         opening += f", at least {bandwidth}" if state.link.is_lower_bound else f", {bandwidth}"
 
     if is_stock_job(choice, is_sharded):
-        return [f"{opening}. Running the stock job{_explain_stock_job(choice, machines)}."]
+        return [f"{opening}. Running the stock job{_explain_stock_job(choice, machines)}.", *_offer_gossip(choice)]
     optimizers = " and ".join(dict.fromkeys(kind.__name__ for kind in state.optimizer_types))
     method = name_method(choice.averaging)
     if optimizers:  # a resumed run may take up its choice before the optimizer is prepared
@@ -78,7 +78,17 @@ def describe_choice(
         times += f" On one machine: about {format_seconds(_round(alone_seconds))}."
         if CLEARLY_SOONER * alone_seconds <= choice.step_seconds * choice.step_ratio:
             loss += " One machine would reach the same loss sooner."
-    return [first, f"{PREFIX} {times}", f"{PREFIX} {loss}"]
+    return [first, f"{PREFIX} {times}", f"{PREFIX} {loss}", *_offer_gossip(choice)]
+
+
+def _offer_gossip(choice: Choice) -> list[str]:
+    """Return the line for a job that gossip would make much faster, if there is one."""
+    if choice.gossip_gain < WORTH_MORE_STEPS or choice.is_from_checkpoint:
+        return []
+    return [
+        f"{PREFIX} `decentral_method: gossip` would reach the same loss about {_round(choice.gossip_gain):g} "
+        f"times as soon. `auto` does not take gossip here, since {choice.gossip_doubt}."
+    ]
 
 
 def _explain_stock_job(choice: Choice, machines: int) -> str:

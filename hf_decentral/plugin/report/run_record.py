@@ -54,7 +54,6 @@ class RunRecord:
 
     Attributes:
         settings: those of the run's current method.
-        can_gossip: whether the script could run with gossip, so that the advice may count on it.
         on_end: called before a process publishes its final totals, and on rank 0 after it has read them.
         unit_of_rank: each process's *unit*, which is its machine, or its worker if there is only one machine.
             The list is empty until the run has started.
@@ -70,7 +69,6 @@ class RunRecord:
         self._replicas_differ = handler.replicas_differ
         self._is_automatic = settings.method == AUTO
         self.settings = settings
-        self.can_gossip = True
         self.on_end: Callable[[], None] = lambda: None
         self.format_bits: FormatBits | None = None
 
@@ -258,7 +256,7 @@ class RunRecord:
         if self.settings.method not in (AUTO, OFF):
             from hf_decentral.plugin.report.auto_advice import find_auto_offer
 
-            self.offer = find_auto_offer(handler, self.settings, self.can_gossip)
+            self.offer = find_auto_offer(handler, self.settings)
         if handler.handles and self.settings.strategy.switch_step is None:
             from hf_decentral.plugin.running_job import read_gossiping_job
 

@@ -47,18 +47,26 @@ from hf_decentral.utils.log import PREFIX, format_seconds, format_with_unit, pri
 TIMED_STEPS = 4  # the fastest counts, since others may compile, evaluate or save
 _LINK_BOUND = 2  # steps of sending, beyond which exact times of the computing hardly change a choice
 _FOUR_BITS = formats.AUTO_CHOICES[-1]
+_HALF_WIDTH = "bf16"  # the smallest format without residuals
 _DDP_BUCKET_BYTES = 25 * 2**20
 _ADAM_OF_BITSANDBYTES = "bitsandbytes.optim.adam", "bitsandbytes.optim.adamw"  # modules
 _HEADER_BYTES = 350  # of gloo and TCP around one message to one peer, as measured on loopback
 _SOCKET_SECONDS_PER_BYTE = 1e-9  # of a processor, to send one byte and receive one
+LACK_OF_DISK = "a lack of disk space for its checkpoints"
 
 
 class StreamOffer(NamedTuple):
-    """Streamed gossip's schedule and cost in a run, and what keeps the run from taking it, if anything."""
+    """Streamed gossip's schedule and cost in a run, and what keeps the run from taking it, if anything.
+
+    Attributes:
+        obstacle: why gossip cannot run, as a noun phrase.
+        doubt: why it may not suit the script, which only the user can know, as a clause.
+    """
 
     averaging: str
     cost: Cost
     obstacle: str = ""
+    doubt: str = ""
 
 
 PredictStream = Callable[["RunConditions", float, float], StreamOffer]
@@ -89,6 +97,7 @@ class RunConditions(NamedTuple):
         predict_stream: None unless the run may turn to streamed gossip.
         announces: False under ``method=auto``, where the report says what was chosen.
         began_without_gradients: whether this step began with a pass without gradients, as under PPO.
+        has_disk_for_residuals: False if checkpoints with quantization residuals would not fit a disk.
     """
 
     link_rate: float = 0.0
@@ -110,6 +119,7 @@ class RunConditions(NamedTuple):
     predict_stream: PredictStream | None = None
     announces: bool = True
     began_without_gradients: bool = False
+    has_disk_for_residuals: bool = True
 
     def find_unmeasured_optimizer(self, is_adapter: bool) -> str:
         """Return the optimizer's name if the loss below 4 bits was not measured with it; else nothing."""
@@ -186,21 +196,39 @@ class FormatChooser:
             costs = self._predict(formats.list_choices(averaging))
             best = rank_methods(costs, 1 + formats.get_allowed_slowdown(averaging))[0]
 
-        chosen = best
         if conditions.announces:
             announce(_describe_choice(averaging, best, costs, self._bandwidth, obstacle))
-        may_gain = costs[best].seconds_to_loss > SAME_LOSS_RATIO * computing and not conditions.is_link_fast
+        cost = costs[best]
+        choice = Choice(best, cost.step_seconds, cost.step_ratio, stock, computing, obstacle)
+        may_gain = cost.seconds_to_loss > SAME_LOSS_RATIO * computing and not conditions.is_link_fast
         if conditions.predict_stream is not None and may_gain:
-            # The stream waits for no other collective either.
-            busy = self._predict_step(formats.PLAIN, 0.0, 0.0) - self._timed_step[0].other_waits
-            busy, work = self._find_largest([busy, self._estimate_work(_FOUR_BITS)])
-            stream = conditions.predict_stream(conditions, busy, work)
-            costs[stream.averaging] = stream.cost
-            if choose_method(costs) == stream.averaging:
-                obstacle = stream.obstacle
-                chosen = best if obstacle else stream.averaging
-        cost = costs[chosen]
-        return best, Choice(chosen, cost.step_seconds, cost.step_ratio, stock, computing, obstacle)
+            choice = self._weigh_stream(conditions.predict_stream, choice, costs)
+        return best, choice
+
+    def _weigh_stream(self, predict: PredictStream, choice: Choice, costs: Mapping[str, Cost]) -> Choice:
+        """Return streamed gossip if it beats the formats and the run may take it; else the format."""
+        step, _ = self._timed_step
+        busy = self._predict_step(formats.PLAIN, 0.0, 0.0) - step.other_waits
+        work = self._estimate_work(_FOUR_BITS)
+        busy, busy_with_script, work = self._find_largest([busy, busy + step.script_waits, work])
+        stream = predict(self.conditions, busy, work)
+        # Gossip waits for no token counts or buffers, but the script's own collectives still take the link.
+        cost = stream.cost._replace(step_seconds=stream.cost.step_seconds + busy_with_script - busy)
+
+        if choose_method({**costs, stream.averaging: cost}) != stream.averaging:
+            return choice
+        if stream.obstacle:
+            return choice._replace(obstacle=stream.obstacle)
+        if stream.doubt:
+            gain = costs[choice.averaging].seconds_to_loss / cost.seconds_to_loss
+            return choice._replace(gossip_gain=gain, gossip_doubt=stream.doubt)
+        return choice._replace(
+            averaging=stream.averaging,
+            step_seconds=cost.step_seconds,
+            step_ratio=cost.step_ratio,
+            obstacle="",
+            needs_known_loop=True,
+        )
 
     def _predict_auto_formats(self, computing: float) -> tuple[dict[str, Cost], str]:
         """Return the costs of ``auto``'s formats, and what has kept it from going below 4 bits, if anything.
@@ -212,6 +240,8 @@ class FormatChooser:
         hidden = (1 + formats.get_allowed_slowdown(formats.AUTO_FORMAT)) * computing
         if self.conditions.is_link_fast or min(exact.values()).step_seconds <= hidden:
             return exact, ""
+        if not self.conditions.has_disk_for_residuals:
+            return self._predict([name for name in names if not formats.is_quantized(name)]), LACK_OF_DISK
         unmeasured = self.conditions.find_unmeasured(is_adapter=self.rank > 0)
         if any(self._find_largest([bool(unmeasured)])):
             return self._predict(names), unmeasured or "the script of another worker"
@@ -265,6 +295,8 @@ class FormatChooser:
     def _predict_step(self, name: str, work: float, transfer: float, early: float = 0.0) -> float:
         """Return this worker's step time, given a format's seconds of work and of its two messages."""
         step, timed_work = self._timed_step
+        if early:  # the link is not idle during the script's collectives
+            early += step.script_waits
         if name == formats.SPLIT and len(self.reducers) > 1:  # averaged after backward
             return max(step.seconds, early) + work + transfer
         # FSDP2 waits for each module's mean. Only under NCCL does backward go on meanwhile.
@@ -381,12 +413,14 @@ def choose_timed_format(
         conditions.link_rate, step_seconds, conditions.began_without_gradients
     )
     if not bandwidth:
-        return TimedFormat(_FOUR_BITS)
+        return TimedFormat(_FOUR_BITS if conditions.has_disk_for_residuals else _HALF_WIDTH)
     numel = sum(map(math.prod, shapes.values()))
     carried_bits = bandwidth * step_seconds / (numel * compute_ring_traffic_factor(position.hosts))
     plain_bits = 8 * (torch.float32 if conditions.ring_latency is None else like.dtype).itemsize
     if conditions.is_link_fast or carried_bits >= plain_bits:
         return TimedFormat(formats.PLAIN)
+    if not conditions.has_disk_for_residuals:  # a checkpoint may be saved before the choice
+        return TimedFormat(_HALF_WIDTH, 8 * torch.bfloat16.itemsize > _LINK_BOUND * carried_bits)
 
     is_adapter = find_adapter_rank(shapes) > 0
     smallest = formats.list_choices_below_4_bits(is_adapter)[-1]

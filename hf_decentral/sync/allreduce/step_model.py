@@ -15,6 +15,7 @@ from hf_decentral.sync.allreduce.reduction import QuantizedReducer
 from hf_decentral.sync.codecs.gradients import formats
 from hf_decentral.sync.codecs.gradients.tiles import GradientChunk, Shapes, TileFormat
 from hf_decentral.sync.transport.collectives import CollectiveKind, Steps, WorkerPosition
+from hf_decentral.sync.transport.script_totals import script_collectives
 from hf_decentral.sync.transport.stopwatch import read_clock_after_device_sync
 
 _MARKS = 16  # clock readings in a backward pass, each of which waits for the device
@@ -29,16 +30,18 @@ class TimedStep(NamedTuple):
         seconds: the time until its mean.
         ready: the time at which each gradient was ready, by name.
         other_waits: the part of ``seconds`` in other collectives, as for token counts and DDP's buffers.
+        script_waits: the part of ``other_waits`` in the script's own collectives, which every method keeps.
     """
 
     seconds: float
     ready: Mapping[str, float]
     other_waits: float = 0.0
+    script_waits: float = 0.0
 
     def scaled(self, factor: float) -> TimedStep:
         """Return a step that takes ``factor`` times as long."""
         ready = {name: factor * at for name, at in self.ready.items()}
-        return TimedStep(factor * self.seconds, ready, factor * self.other_waits)
+        return TimedStep(factor * self.seconds, ready, factor * self.other_waits, factor * self.script_waits)
 
     def list_arrivals(self, chunks: Iterable[GradientChunk]) -> list[tuple[float, float]]:
         """Return the times at which chunks are complete, each with their share of all elements."""
@@ -71,6 +74,8 @@ class StepTimer:
         self._get_other_waits = get_other_waits
         self._waits_at_update: float | None = None
         self._other_waits = 0.0
+        self._script_waits_at_update = 0.0
+        self._script_waits = 0.0
         self._began = 0.0
         self._numel = 0
         self._last_numel = 0
@@ -80,11 +85,13 @@ class StepTimer:
     def record_optimizer_step(self) -> None:
         """Note that the waits for the last mean are over."""
         self._waits_at_update = self._get_other_waits()
+        self._script_waits_at_update = script_collectives.seconds
 
     def record_gradients(self, gradients: Mapping[str, Tensor]) -> None:
         """Note that these gradients are ready."""
         if self._waits_at_update is not None:
             self._other_waits = self._get_other_waits() - self._waits_at_update
+            self._script_waits = script_collectives.seconds - self._script_waits_at_update
             self._waits_at_update = None
         self.dtypes.update(gradient.dtype for gradient in gradients.values())
         self._unmarked.update({name: gradient.numel() for name, gradient in gradients.items()})
@@ -102,13 +109,14 @@ class StepTimer:
         """End a step, and begin the next."""
         seconds = self._mark(device)
         if self._last_numel:
-            self.steps.append(TimedStep(seconds, self._ready, self._other_waits))
+            self.steps.append(TimedStep(seconds, self._ready, self._other_waits, self._script_waits))
             self.count += 1
         self._began += seconds
         self._last_numel = max(1, self._numel)
         self._numel = 0
         self._ready = {}
         self._other_waits = 0.0
+        self._script_waits = 0.0
 
     def estimate_average_step(self, costs: Sequence[float]) -> TimedStep:
         """Return the least disturbed step, scaled to an average one by relative costs, the latest first."""

@@ -39,6 +39,10 @@ class Choice(NamedTuple):
         compute_seconds: the slowest worker's step without any communication.
         obstacle: what has ruled out other methods, as a phrase such as "sparse gradients".
         is_from_checkpoint: whether a resumed run has kept its earlier choice.
+        gossip_gain: how many times as soon streamed gossip would reach the loss, if ``auto`` has passed it
+            over only because of ``gossip_doubt``.
+        gossip_doubt: why gossip may not suit the script, as a clause.
+        needs_known_loop: whether the choice holds only while ``auto`` knows the script's whole loop.
     """
 
     averaging: str
@@ -48,6 +52,9 @@ class Choice(NamedTuple):
     compute_seconds: float = 0.0
     obstacle: str = ""
     is_from_checkpoint: bool = False
+    gossip_gain: float = 0.0
+    gossip_doubt: str = ""
+    needs_known_loop: bool = False
 
 
 def choose_method[Method](costs: Mapping[Method, Cost]) -> Method:

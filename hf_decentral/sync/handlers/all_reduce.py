@@ -460,8 +460,6 @@ class AllReduceHandler(SyncHandler):
 
     @_disable_dynamo
     def _record_optimizer_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
-        if kwargs.get("closure") or any(args[1:]):  # the first argument is the optimizer
-            self.state.gossip_obstacle = "a closure in optimizer.step()"
         passes = self._count_passes_for(optimizer)
         self.tally.passes = max(1, passes - self._passes_at_last_step.get(optimizer, passes))
         self._passes_at_last_step[optimizer] = passes

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 _RECENT_STEPS = 8
+OWN_LOOP = "the script's own training loop"
 NEGLIGIBLE_SENDING_SECONDS = 0.05
 """A shorter transfer shows the overheads of the hosts more than their link."""
 
@@ -131,6 +132,9 @@ class RunState:
         choice_sending_seconds: ``sending_seconds`` of the run that has made that choice, if it was another.
         began_under_auto: whether the run began under ``method=auto``.
         gossip_obstacle: what this process has seen that gossip would refuse, as a noun phrase; or nothing.
+        unknown_code: the script's code that runs during training and may rely on equal workers, as a noun
+            phrase. It is empty only inside the ``train()`` of a Trainer that has none.
+        has_disk_for_residuals: False if checkpoints with quantization residuals would not fit a disk.
         is_fine_tuning: whether the run's first model has pretrained weights.
         optimizer_refs: weak references to the optimizers, since a schedule may change their betas later.
         trained_models: those of the prepared models that an optimizer trains.
@@ -155,6 +159,8 @@ class RunState:
     choice_sending_seconds: float = 0.0
     began_under_auto: bool = False
     gossip_obstacle: str = ""
+    unknown_code: str = OWN_LOOP
+    has_disk_for_residuals: bool = True
     is_fine_tuning: bool = False
     shares: Shares = field(default_factory=Shares)
     has_trainer: bool = False
@@ -242,6 +248,7 @@ class RunState:
             is_link_fast=self.is_link_fast,
             began_without_gradients=self.began_without_gradients,
             announces=not self.began_under_auto,
+            has_disk_for_residuals=self.has_disk_for_residuals,
         )
 
     def record_stock_job(self, obstacle: str) -> None:

@@ -4,6 +4,8 @@ from contextlib import contextmanager
 from unittest.mock import patch
 
 from hf_decentral.plugin import lifecycle, sharding_choice
+from hf_decentral.plugin.method_switch import MethodSwitch
+from hf_decentral.sync.allreduce.choice import FormatChooser
 from hf_decentral.sync.allreduce.step_model import StepTimer, TimedStep
 from hf_decentral.sync.transport.link_test import LinkBandwidth
 
@@ -13,6 +15,21 @@ STEP_SECONDS = 100.0  # beside which the real work of a format is nothing
 def long_steps():
     """Return a context in which the runs find that a step takes :data:`STEP_SECONDS`."""
     return patch.object(StepTimer, "estimate_average_step", lambda *_: TimedStep(STEP_SECONDS, {}))
+
+
+@contextmanager
+def streaming_loops():
+    """Let ``auto`` choose the stream in a custom loop, as 0.9.0 did, whose checkpoints must still resume."""
+    weigh = FormatChooser._weigh_stream
+
+    def weigh_without_condition(*args):
+        return weigh(*args)._replace(needs_known_loop=False)
+
+    with (
+        patch.object(MethodSwitch, "_find_doubt", lambda *_: ""),
+        patch.object(FormatChooser, "_weigh_stream", weigh_without_condition),
+    ):
+        yield
 
 
 @contextmanager

@@ -1,8 +1,6 @@
 """``method="auto"``: the stock job on a fast link, streamed gossip on a slow one, and what a resume keeps."""
 
 import math
-from copy import deepcopy
-from unittest.mock import patch
 
 import pytest
 import torch
@@ -17,8 +15,7 @@ from hf_decentral import DecentralizedPlugin, DecentralizedTrainer, Decentralize
 from hf_decentral.job.checkpoint.folder import read_manifest
 from hf_decentral.sync.gossip.averaging import is_stream
 from tests.plugin import loops
-from tests.plugin.auto.links import measured_link
-from tests.plugin.wide_models import wide_mlp
+from tests.plugin.auto.links import measured_link, streaming_loops
 from tests.processes import run
 from tests.trainer import runs
 
@@ -128,36 +125,6 @@ def test_a_trainer_turns_to_the_stream_resumes_it_exactly_and_leaves_it_on_a_fas
     assert all(torch.equal(a, b) for own in others for a, b in zip(own, first, strict=True))
 
 
-@patch.object(loops, "model", wide_mlp)
-def stream_in_a_loop(rank, folder):
-    def continue_run(r):
-        for batch in list(loops.data().tensors[0].view(8, 8, -1))[rank::2]:
-            r.step(batch, batch[:, :1])
-        return deepcopy(r.accelerator.get_state_dict(r.model))
-
-    with measured_link(SLOW):
-        whole = loops.Run(None, method="auto", hosts="1,1")
-        whole.train(7, noisy=False)
-        assert is_stream(whole.plugin.averaging)
-        assert whole.plugin.handler.state.choice.step_ratio == 2  # its loss was not measured for an MLP
-        whole.accelerator.save_state(folder)
-        expected = continue_run(whole)
-
-        resumed = loops.Run(None, method="auto", hosts="1,1", seed=3)
-        resumed.accelerator.load_state(folder)
-        assert loops.same(continue_run(resumed), expected)
-
-        masked = loops.Run(None, method="auto", hosts="1,1")
-        next(masked.model.parameters()).register_hook(lambda gradient: gradient)
-        masked.train(7, noisy=False)
-        choice = masked.plugin.handler.state.choice
-        assert choice.averaging == "int4" and "hooks on gradients" in choice.obstacle
-
-
-def test_a_loop_turns_to_the_stream_unless_it_edits_gradients(tmp_path):
-    run(2, stream_in_a_loop, str(tmp_path / "saved"))
-
-
 class GathersFeatures(torch.autograd.Function):
     @staticmethod
     def forward(ctx, features):
@@ -170,48 +137,46 @@ class GathersFeatures(torch.autograd.Function):
         return gradient.chunk(2)[torch.distributed.get_rank()]
 
 
-def train_what_gossip_refuses(rank, script):
-    accelerator = loops.accelerator()
-    plugin = DecentralizedPlugin(method="auto", hosts="1,1").attach(accelerator)
-    model = nn.Linear(64, 64)
-    model, optimizer = accelerator.prepare(model, torch.optim.AdamW(model.parameters()))
+class Contrastive(nn.Linear):
+    gathers = False
 
-    def compute_gradients():
-        optimizer.zero_grad()
-        features = model(torch.randn(5, 64))
-        others = GathersFeatures.apply(features) if script == "features of all workers" else features
-        accelerator.backward((features @ others.T).logsumexp(1).mean())
-
-    for _ in range(8):
-        if script == "closure":
-            optimizer.step(compute_gradients)
-        else:
-            compute_gradients()
-            optimizer.step()
-    return plugin.handler.state.choice
+    def forward(self, x):
+        features = super().forward(x)
+        others = GathersFeatures.apply(features) if self.gathers else features
+        return {"loss": (features @ others.T).logsumexp(1).mean()}
 
 
-def keep_compressing(rank):
+def train_own_model(folder, script, steps=8):
+    model = Contrastive(64, 64)
+    model.gathers = script == "features of all workers"
+    if script == "hooks on gradients":
+        model.weight.register_hook(lambda gradient: gradient)
+    flags = runs.settings(folder, max_steps=steps, hosts="1,1", method="auto", per_device_train_batch_size=5)
+    rows = [{"x": x} for x in torch.randn(20, 64)]
+    trainer = DecentralizedTrainer(model, DecentralizedTrainingArguments(**flags), train_dataset=rows)
     with measured_link(SLOW):
-        assert is_stream(train_what_gossip_refuses(rank, "neither").averaging)
-        for script in ("closure", "features of all workers"):
-            choice = train_what_gossip_refuses(rank, script)
-            assert choice.averaging == "int4" and script in choice.obstacle, choice
+        trainer.train()
+    return trainer.plugin.handler.state.choice
 
 
-def count_timed_steps(rank):
-    with measured_link(SLOW), patch.object(loops, "model", wide_mlp):
-        job = loops.Run(None, method="auto", hosts="1,1")
-        job.train(2)
-    return is_stream(job.plugin.averaging)
+def keep_compressing(rank, folder):
+    choice = train_own_model(folder, "neither")
+    assert is_stream(choice.averaging) and choice.step_ratio >= 2  # its loss was not measured for this model
+    for script in ("hooks on gradients", "features of all workers"):
+        choice = train_own_model(folder, script)
+        assert choice.averaging == "int4" and script in choice.obstacle + choice.gossip_doubt, choice
 
 
-def test_a_very_slow_link_is_left_after_two_steps():
-    assert all(run(2, count_timed_steps))
+def test_a_very_slow_link_is_left_after_two_steps(tmp_path):
+    assert all(is_stream(choice.averaging) for choice in run(2, count_timed_steps, str(tmp_path)))
 
 
-def test_what_only_gossip_refuses_keeps_compression():
-    run(2, keep_compressing)
+def count_timed_steps(rank, folder):
+    return train_own_model(folder, "neither", steps=2)
+
+
+def test_a_model_that_gathers_features_or_edits_gradients_keeps_compression(tmp_path):
+    run(2, keep_compressing, str(tmp_path))
 
 
 class IgnoresCount(nn.Linear):
@@ -247,7 +212,7 @@ def switch_late(rank):
     square = torch.full_like(model.weight, 1 / 3)
     optimizer.state[model.weight].update(step=torch.tensor(1e4), exp_avg=0 * square, exp_avg_sq=square)
     torch.manual_seed(rank)
-    with measured_link(SLOW):
+    with measured_link(SLOW), streaming_loops():  # a loop can give exact gradients
         wrapper, optimizer = accelerator.prepare(model, optimizer)
         for _ in range(7):
             accelerator.backward((wrapper(torch.eye(64)) * torch.randn(64, 64)).sum())

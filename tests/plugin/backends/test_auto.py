@@ -19,7 +19,7 @@ from hf_decentral.plugin.node_memory import Capacity
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.utils.launched import LaunchInfo
 from tests.cells import select_cases
-from tests.plugin.auto.links import long_steps, measured_link
+from tests.plugin.auto.links import long_steps, measured_link, streaming_loops
 from tests.plugin.backends import jobs
 from tests.plugin.deepspeed import runs
 from tests.plugin.fsdp import jobs as fsdp_jobs
@@ -124,6 +124,7 @@ def stream_in_trainer(folder, library, resumes, **options):
         return trainer.plugin, jobs.read_weights(trainer.model)
 
 
+@streaming_loops()
 def stream_in_loop(folder, library, resumes):
     with open_loop(library, " wide") as (plugin, model, optimizer, loader):
         accelerator = plugin.accelerator
@@ -159,6 +160,7 @@ def leave_stream(folder, library, run, has_own_disk=False):
     return streamed, resumed
 
 
+@streaming_loops()
 def resume_from_engine_files(folder):
     """Return the master weights after a step of All-Reduce from a stream's ``engine.save_checkpoint``."""
     with measured_link(1000):

@@ -160,6 +160,8 @@ def _train_under_auto(rank, folder):
 
 
 class Stop(TrainerCallback):
+    tolerates_gossip = True
+
     def on_step_end(self, args, state, control, **kwargs):
         control.should_training_stop = state.global_step == 8
 

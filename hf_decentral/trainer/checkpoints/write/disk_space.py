@@ -19,7 +19,7 @@ from hf_decentral.job.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
 from hf_decentral.job.checkpoint.edits import OPTIMIZER_FILES, list_dispensable_files
 from hf_decentral.job.checkpoint.workers import can_deduplicate_against_stock_files
 from hf_decentral.optimizers import get_window
-from hf_decentral.sync.codecs.gradients.formats import is_quantized
+from hf_decentral.sync.codecs.gradients.formats import PLAIN, is_quantized
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.replicas.machines import get_machine
 from hf_decentral.sync.replicas.parameters import get_full_shape
@@ -30,24 +30,38 @@ from hf_decentral.utils.log import format_with_unit, print_status
 
 logger = logging.getLogger(__name__)
 _FLOAT32_BYTES = 4
+# These stand for all formats with residuals, and for all streams.
+_QUANTIZED = "int4"
+_STREAM = "stream"
 
 
 def check_disk_space(trainer: PluginTrainer, disks: int, is_writer: bool, is_spread: bool) -> None:
     """Raise on all ranks if the planned checkpoints do not fit one of the ``disks`` disks. Collective.
+
+    A run of ``method=auto`` that has yet to choose needs room only for uncompressed gradients. It is told
+    which other methods do not fit.
 
     Args:
         is_writer: whether this rank checks its disk.
         is_spread: whether a sharding library may divide each checkpoint among the disks.
     """
     args = trainer.args
+    plugin = trainer.plugin
+    state = plugin.handler.state
     count = _count_new_checkpoints(trainer) if is_writer else 0
     saves_worker_files = worker_files.saves_workers(args) and not trainer._is_plain_ddp
-    shortage = ""
-    if count > 0:
+    chosen = max(state.chosen_formats, default="")  # by a checkpoint, or by an earlier train()
+    may_choose = plugin.settings.chooses_method
+
+    def estimate(averaging: str) -> float:
         if is_spread:
-            size = estimate_checkpoint_bytes(trainer, 1) / disks
-        else:
-            size = estimate_checkpoint_bytes(trainer, disks)
+            return estimate_checkpoint_bytes(trainer, 1, averaging) / disks
+        return estimate_checkpoint_bytes(trainer, disks, averaging)
+
+    shortage = ""
+    too_large = []
+    if count > 0:
+        size = estimate((chosen or PLAIN) if may_choose else "")
         if saves_worker_files and args.save_only_model:
             print_status(
                 "With --save_workers true, a checkpoint has each worker's state despite --save_only_model, "
@@ -56,9 +70,21 @@ def check_disk_space(trainer: PluginTrainer, disks: int, is_writer: bool, is_spr
         shortage = _describe_shortage(str(args.output_dir), count, size)
         if shortage and _may_keep_fewer_checkpoints(trainer):
             logger.warning("If the run goes to its end and keeps its checkpoints, %s.", shortage)
-            shortage = _describe_shortage(str(args.output_dir), 1, size)
+            count = 1
+            shortage = _describe_shortage(str(args.output_dir), count, size)
+        if may_choose:
+            for averaging in (_QUANTIZED, _STREAM):
+                if _describe_shortage(str(args.output_dir), count, estimate(averaging)):
+                    too_large.append(averaging)
 
-    shortages = [text for text in trainer.plugin.handler.gather(shortage) if text]
+    gathered = plugin.handler.gather((shortage, too_large))
+    if may_choose:
+        from hf_decentral.sync.allreduce.choice import LACK_OF_DISK  # only such a run needs the module
+
+        state.has_disk_for_residuals = not any(_QUANTIZED in names for _, names in gathered)
+        if any(_STREAM in names for _, names in gathered):
+            state.gossip_obstacle = LACK_OF_DISK
+    shortages = [text for text, _ in gathered if text]
     if shortages:
         other_advice = ", or --save_workers false" if saves_worker_files else ""
         raise CheckpointError(
@@ -129,9 +155,14 @@ def _count_new_checkpoints(trainer: PluginTrainer) -> int:
     return min(saves, max(1, kept + 1 - len(existing)))
 
 
-def estimate_checkpoint_bytes(trainer: PluginTrainer, disks: int) -> float:
-    """Return a checkpoint's size on each of ``disks`` disks. Only Adam-like optimizer states are counted."""
+def estimate_checkpoint_bytes(trainer: PluginTrainer, disks: int, averaging: str = "") -> float:
+    """Return a checkpoint's size on each of ``disks`` disks. Only Adam-like optimizer states are counted.
+
+    Args:
+        averaging: a format or stream that ``auto`` has taken or may take, in place of the run's setting.
+    """
     plugin = trainer.plugin
+    averaging = averaging or plugin.averaging
     args = trainer.args
     files = trainer.plugin.stock_files
     sizes = {p: get_full_shape(p).numel() for p in trainer.model.parameters() if not is_lazy(p)}
@@ -152,12 +183,22 @@ def estimate_checkpoint_bytes(trainer: PluginTrainer, disks: int) -> float:
         moment_bytes = 2 * weight_bytes
     saves_workers = worker_files.saves_workers(args)
     replicas_differ = plugin.handler.replicas_differ
+    workers = plugin.handler.num_separate_workers
+    replaces_optimizer_files = files.replaces_optimizer_files
+    refers_to_stock_files = can_deduplicate_against_stock_files(plugin, disks)
+    if is_stream(averaging) and not replicas_differ:  # describe the run as it would be after the switch
+        replicas_differ = True
+        hosts = plugin.handler.state.machines.num_hosts
+        if plugin.settings.gossip_between != "gpus":
+            workers = hosts
+        replaces_optimizer_files = bool(plugin.backend.sharding)
+        refers_to_stock_files = disks == 1 and workers == hosts and not replaces_optimizer_files
     # AccumAdam has a third buffer, in which it accumulates the gradients of its window.
     if get_window(group) > 1 and (saves_workers or not replicas_differ):
         moment_bytes += weight_bytes
 
     total: float = model_bytes
-    if not args.save_only_model and not (files.replaces_optimizer_files and saves_workers):
+    if not args.save_only_model and not (replaces_optimizer_files and saves_workers):
         total += moment_bytes
         # A sharding library writes its own copy of the model.
         if files.is_spread_over_nodes and files.has_model_file and not replicas_differ:
@@ -165,17 +206,16 @@ def estimate_checkpoint_bytes(trainer: PluginTrainer, disks: int) -> float:
     if not saves_workers or trainer._is_plain_ddp:
         return total
 
-    workers_per_disk = math.ceil(plugin.handler.num_separate_workers / disks)
-    if files.needs_worker_files(disks > 1):
+    workers_per_disk = math.ceil(workers / disks)
+    if replicas_differ or files.needs_worker_files(disks > 1):
         total += (weight_bytes + moment_bytes) * (workers_per_disk if replicas_differ or disks > 1 else 1)
-    refers_to_stock_files = can_deduplicate_against_stock_files(plugin, disks)
     if refers_to_stock_files and not args.save_only_model:
         # The first node's moments are stored only once, in optimizer.pt.
         total -= moment_bytes
-    may_stream = replicas_differ and (is_stream(plugin.averaging) or plugin.settings.has_auto_topology)
+    may_stream = replicas_differ and (is_stream(averaging) or plugin.settings.has_auto_topology)
     if may_stream:  # its shared model is in float32
-        total += float32_bytes * (1 if files.replaces_optimizer_files else workers_per_disk)
-    if not replicas_differ and is_quantized(plugin.averaging):
+        total += float32_bytes * (1 if replaces_optimizer_files else workers_per_disk)
+    if not replicas_differ and is_quantized(averaging):
         total += float32_bytes * math.ceil(plugin.handler.state.machines.num_hosts / disks)
     return total
 

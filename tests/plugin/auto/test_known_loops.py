@@ -1,0 +1,238 @@
+"""``method=auto`` takes gossip only where it knows the whole loop, and only a method that fits the disk."""
+
+import math
+import shutil
+import time
+from functools import wraps
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+import torch
+from torch import nn
+from torch.nn.utils import prune
+from transformers import EarlyStoppingCallback, Trainer, TrainerCallback
+
+from hf_decentral import DecentralizedPlugin, DecentralizedTrainer, DecentralizedTrainingArguments
+from hf_decentral.errors import CheckpointError
+from hf_decentral.plugin.report.auto_lines import describe_choice
+from hf_decentral.sync.allreduce.step_model import StepTimer, TimedStep
+from hf_decentral.sync.gossip.averaging import is_stream
+from hf_decentral.sync.transport.script_totals import script_collectives
+from hf_decentral.trainer.checkpoints.write.disk_space import estimate_checkpoint_bytes
+from hf_decentral.trainer.own_code import find_unknown_code
+from tests.fixtures import write_auto_loop
+from tests.plugin import loops
+from tests.plugin.auto.links import STEP_SECONDS, measured_link
+from tests.processes import run
+from tests.trainer import runs
+
+SLOW, FAST = 1000, 0.001  # steps in which the link carries the gradients
+
+
+class Prunes(TrainerCallback):
+    def on_step_end(self, args, state, control, model, **kwargs):
+        if state.global_step == 7:
+            prune.l1_unstructured(model.transformer.wpe, "weight", 0.5)
+
+
+class Declared(TrainerCallback):
+    tolerates_gossip = True
+
+    def on_log(self, *args, **kwargs):
+        pass
+
+
+class SavesAtEnd(TrainerCallback):
+    def on_train_end(self, *args, **kwargs):
+        pass
+
+
+class OwnStep(DecentralizedTrainer):
+    def training_step(self, *args, **kwargs):
+        return super().training_step(*args, **kwargs)
+
+
+class OwnEvaluation(DecentralizedTrainer):
+    def evaluate(self, *args, **kwargs):
+        return super().evaluate(*args, **kwargs)
+
+    def get_train_dataloader(self):
+        return super().get_train_dataloader()
+
+    def describe(self):
+        return "a method that the Trainer never calls"
+
+
+def make_trainer(folder, kind=DecentralizedTrainer, callbacks=(), **changed):
+    flags = runs.settings(folder, **{"method": "auto", "hosts": "1,1", "max_steps": 8} | changed)
+    args = DecentralizedTrainingArguments(**flags)
+    return kind(runs.shallow_model(), args, train_dataset=runs.Rows(), callbacks=list(callbacks))
+
+
+def test_a_trainer_is_known_if_all_its_code_is_stock_or_declared(tmp_path):
+    def make(kind=DecentralizedTrainer, *callbacks):
+        trainer = make_trainer(tmp_path, kind, callbacks, hosts=None)
+        trainer.create_optimizer_and_scheduler(8)
+        return trainer
+
+    assert not find_unknown_code(make(OwnEvaluation, EarlyStoppingCallback, Declared, SavesAtEnd))
+    assert find_unknown_code(make(DecentralizedTrainer, Prunes)) == "the callback Prunes"
+    trainer = make(OwnStep, Prunes)
+    assert find_unknown_code(trainer) == "the method OwnStep.training_step()"
+    trainer.tolerates_gossip = True
+    assert not find_unknown_code(trainer)
+
+    trainer = make()
+    with patch.object(Trainer, "_clip_grad_norm", wraps(Trainer._clip_grad_norm)(lambda *_: 0)):
+        assert "_clip_grad_norm" in find_unknown_code(trainer)
+    with patch.object(trainer, "compute_loss", lambda *_: 0):
+        assert "compute_loss()" in find_unknown_code(trainer)
+    with patch.object(trainer, "compute_loss_func", lambda *_: 0):
+        assert "compute_loss_func" in find_unknown_code(trainer)
+    with trainer.optimizer.register_step_post_hook(lambda *_: None):
+        assert find_unknown_code(trainer) == "a hook on the optimizer"
+    assert not find_unknown_code(trainer)
+
+
+def train_loop(rank, folder):
+    """Prune, mask gradients, keep a moving average, stop at an infinite norm, and save on one worker."""
+    accelerator = loops.accelerator()
+    plugin = DecentralizedPlugin(method="auto", hosts="1,1").attach(accelerator)
+    torch.manual_seed(0)
+    net = nn.Sequential(nn.Linear(64, 64), nn.Linear(64, 64))
+    mask = torch.ones(64, 64).triu()
+    start = net[1].weight.detach().clone()
+    model, optimizer = accelerator.prepare(net, torch.optim.AdamW(net.parameters(), weight_decay=0))
+    average = torch.zeros(64, 64)
+    torch.manual_seed(rank)
+    for step in range(1, 20):
+        loss = model(torch.randn(4, 64)).square().mean()
+        accelerator.backward(loss * math.inf if (step, rank) == (10, 1) else loss)
+        net[1].weight.grad *= mask
+        if not accelerator.clip_grad_norm_(model.parameters(), 1.0).isfinite():
+            break
+        optimizer.step()
+        optimizer.zero_grad()
+        average.lerp_(net.state_dict()["1.weight"], 0.1)
+        if step == 8:
+            prune.l1_unstructured(net[0], "weight", 0.5)
+
+    assert step == 10 and not plugin.gossips
+    assert torch.equal(net[1].weight[mask == 0], start[mask == 0])
+    prune.remove(net[0], "weight")
+    assert (accelerator.get_state_dict(model)["0.weight"] == 0).float().mean() == 0.5
+    if accelerator.is_main_process:
+        accelerator.save_state(folder)
+        assert (Path(folder) / "model.safetensors").is_file()
+    state = plugin.handler.state
+    return describe_choice(state.choice, state)[-1], average, runs.weights(net)
+
+
+def train_loop_on_slow_link(rank, folder):
+    with measured_link(SLOW):
+        return train_loop(rank, folder)
+
+
+@pytest.mark.processes
+def test_a_loop_keeps_equal_workers_and_is_told_of_gossip(tmp_path):
+    (line, *first), (_, *second) = run(2, train_loop_on_slow_link, str(tmp_path))
+    torch.testing.assert_close(first, second, rtol=0, atol=0)
+    assert line.startswith("hf-decentral: `decentral_method: gossip` would reach the same loss about ")
+    assert line.endswith("since the script's own training loop may rely on equal weights on all machines.")
+
+
+@pytest.mark.processes
+def test_a_loop_resumes_the_stream_that_the_last_release_chose(tmp_path):
+    shutil.unpack_archive(Path(__file__).parents[2] / "fixtures/released_0.9.0/auto_loop.zip", tmp_path)
+    expected_averaging, expected_weights = torch.load(tmp_path / "expected.pt")
+    for averaging, weights in run(2, write_auto_loop.train, str(tmp_path), True):
+        assert is_stream(averaging) and averaging == expected_averaging
+        torch.testing.assert_close(weights, expected_weights, rtol=0, atol=1e-5)
+
+
+def train(folder, checkpoint=None, **options):
+    trainer = make_trainer(folder, **options)
+    trainer.train(checkpoint)
+    return trainer
+
+
+def train_with_own_code(rank, folder):
+    with measured_link(SLOW):
+        known = train(folder, kind=OwnEvaluation, callbacks=[Declared], save_strategy="steps", save_steps=6)
+        assert known.gossips
+        # The callback may also be new when the stream's checkpoint is resumed.
+        for checkpoint in (None, f"{folder}/checkpoint-6"):
+            pruned = train(f"{folder}/pruned", checkpoint, callbacks=[Prunes], max_steps=12)
+            assert not pruned.gossips
+            assert "the callback Prunes" in pruned.plugin.handler.state.choice.gossip_doubt
+            layer = prune.remove(pruned.model.transformer.wpe, "weight")
+            assert (layer.weight == 0).float().mean() == 0.5
+        assert "SGD" in train(folder, optim="sgd", max_steps=6).plugin.handler.state.choice.gossip_doubt
+
+
+@pytest.mark.processes
+def test_a_trainer_with_unknown_code_keeps_equal_workers(tmp_path):
+    run(2, train_with_own_code, str(tmp_path))
+
+
+def test_the_timer_tells_the_scripts_collectives_from_other_waits(monkeypatch):
+    monkeypatch.setattr(script_collectives, "seconds", 0.0)
+    timer = StepTimer(float, time.monotonic)
+    for _ in range(2):
+        timer.record_optimizer_step()
+        script_collectives.seconds += 0.25
+        timer.record_gradients({"weight": torch.zeros(4)})
+        timer.finish_step(torch.device("cpu"))
+    assert timer.steps[0].scaled(2).script_waits == 0.5
+
+
+def choose_beside_collectives(rank, folder):
+    def choose(waits, script_waits):
+        step = TimedStep(STEP_SECONDS + waits, {}, waits, script_waits)
+        with measured_link(SLOW), patch.object(StepTimer, "estimate_average_step", lambda *_: step):
+            return train(folder, max_steps=6).plugin.handler.state.choice
+
+    waits = 3 * STEP_SECONDS
+    free, charged = choose(waits, 0), choose(waits, waits)
+    assert is_stream(free.averaging) and charged.averaging == free.averaging
+    assert charged.step_seconds == pytest.approx(free.step_seconds + waits, rel=0.01)
+    waits = SLOW * STEP_SECONDS  # as large as the model
+    choice = choose(waits, waits)
+    assert not is_stream(choice.averaging) and not choice.gossip_doubt and choice.step_seconds > waits
+
+
+@pytest.mark.processes
+def test_every_candidate_is_charged_for_the_scripts_collectives(tmp_path):
+    run(2, choose_beside_collectives, str(tmp_path))
+
+
+def train_on_small_disks(rank, folder):
+    def train_with_room(name, link, size):
+        """Train on a disk of which only the first worker's report counts, with room for two checkpoints."""
+        usage = shutil.disk_usage(folder)._replace(free=int(2 * size))
+        with measured_link(link), patch("shutil.disk_usage", return_value=usage):
+            trainer = train(f"{folder}/{name}", save_strategy="steps", save_steps=2 if link == FAST else 1,
+                            save_total_limit=1, max_steps=6)  # fmt: skip
+        torch.distributed.barrier()
+        files = Path(folder, name, "checkpoint-6").iterdir()
+        # The estimate leaves out the random states and the settings.
+        assert sum(path.stat().st_size for path in files) < size + 100_000
+        return trainer
+
+    trainer = train(folder, max_steps=1)
+    stock, quantized, stream = (estimate_checkpoint_bytes(trainer, 1, n) for n in ("plain", "int4", "stream"))
+    assert stock < quantized < stream
+    assert train_with_room("fast", FAST, stock).plugin.handler.state.choice.averaging == "plain"
+    for size, averaging in ((stock, "bf16"), (quantized, "split")):
+        choice = train_with_room(averaging, SLOW, size).plugin.handler.state.choice
+        assert choice.averaging == averaging and "disk space" in choice.obstacle, choice
+    streamed = train_with_room("stream", SLOW, stream)
+    assert streamed.gossips and estimate_checkpoint_bytes(streamed, 1) == stream
+    with pytest.raises(CheckpointError, match="will not fit the disk"):
+        train_with_room("full", FAST, stock - 1)
+
+
+@pytest.mark.processes
+def test_auto_takes_only_a_method_whose_checkpoints_fit(tmp_path):
+    run(2, train_on_small_disks, str(tmp_path))
