@@ -14,6 +14,7 @@ LIBRARIES = (*STOCK, "torch.", "accelerate.", "peft.", "trl.", "bitsandbytes.", 
 
 # method=auto takes gossip only in a Trainer whose code is all allowed by the next lists, or declared.
 _LOOP_LIBRARIES = (*STOCK, "torch.", "accelerate.", "contextlib")  # the last three decorate methods
+_OPTIMIZER_LIBRARIES = (*LIBRARIES, "deepspeed.")
 _TESTED_TRL = "trl.trainer.", "trl.extras."
 _TRL_LOGGERS = "RichProgressCallback", "LogCompletionsCallback", "WeaveCallback"  # the rest average weights
 # A script may replace these methods. They build the run, load its data, or see only the workers' mean.
@@ -65,13 +66,15 @@ def find_unknown_code(trainer: Trainer) -> str:
             return f"the callback {kind.__name__}"
 
     # The optimizer's class is checked with the choice, since DeepSpeed may replace it.
-    optimizer = getattr(trainer.optimizer, "optimizer", trainer.optimizer)
-    attributes = getattr(optimizer, "__dict__", {})
-    code = [attributes[name] for name in ("step", "zero_grad") if name in attributes]
-    code += attributes.get("_optimizer_step_pre_hooks", {}).values()
-    code += attributes.get("_optimizer_step_post_hooks", {}).values()
-    if not all(is_defined_in(function, (*LIBRARIES, "deepspeed.")) for function in code):
-        return "a hook on the optimizer"
+    optimizer: object = trainer.optimizer
+    while optimizer is not None:
+        attributes = vars(optimizer)
+        code = [attributes[name] for name in ("step", "zero_grad") if name in attributes]
+        code += attributes.get("_optimizer_step_pre_hooks", {}).values()
+        code += attributes.get("_optimizer_step_post_hooks", {}).values()
+        if not all(is_defined_in(function, _OPTIMIZER_LIBRARIES) for function in code):
+            return "a hook on the optimizer"
+        optimizer = attributes.get("optimizer")  # inside a wrapper
     return ""
 
 

@@ -54,7 +54,10 @@ def describe_choice(
         opening += f", at least {bandwidth}" if state.link.is_lower_bound else f", {bandwidth}"
 
     if is_stock_job(choice, is_sharded):
-        return [f"{opening}. Running the stock job{_explain_stock_job(choice, machines)}.", *_offer_gossip(choice)]
+        return [
+            f"{opening}. Running the stock job{_explain_stock_job(choice, machines)}.",
+            *_offer_gossip(choice),
+        ]
     optimizers = " and ".join(dict.fromkeys(kind.__name__ for kind in state.optimizer_types))
     method = name_method(choice.averaging)
     if optimizers:  # a resumed run may take up its choice before the optimizer is prepared

@@ -13,9 +13,10 @@ from torch import nn
 from torch.nn.utils import prune
 from transformers import EarlyStoppingCallback, Trainer, TrainerCallback
 
-from hf_decentral import DecentralizedPlugin, DecentralizedTrainer, DecentralizedTrainingArguments
+from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments
 from hf_decentral.errors import CheckpointError
 from hf_decentral.plugin.report.auto_lines import describe_choice
+from hf_decentral.script_patches.loop import UnmodifiedScriptPlugin
 from hf_decentral.sync.allreduce.step_model import StepTimer, TimedStep
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.transport.script_totals import script_collectives
@@ -95,10 +96,11 @@ def test_a_trainer_is_known_if_all_its_code_is_stock_or_declared(tmp_path):
     assert not find_unknown_code(trainer)
 
 
+@measured_link(SLOW)
 def train_loop(rank, folder):
     """Prune, mask gradients, keep a moving average, stop at an infinite norm, and save on one worker."""
     accelerator = loops.accelerator()
-    plugin = DecentralizedPlugin(method="auto", hosts="1,1").attach(accelerator)
+    plugin = UnmodifiedScriptPlugin(method="auto", hosts="1,1").attach(accelerator)
     torch.manual_seed(0)
     net = nn.Sequential(nn.Linear(64, 64), nn.Linear(64, 64))
     mask = torch.ones(64, 64).triu()
@@ -124,19 +126,15 @@ def train_loop(rank, folder):
     assert (accelerator.get_state_dict(model)["0.weight"] == 0).float().mean() == 0.5
     if accelerator.is_main_process:
         accelerator.save_state(folder)
-        assert (Path(folder) / "model.safetensors").is_file()
+    accelerator.wait_for_everyone()
+    assert (Path(folder) / "model.safetensors").is_file()
     state = plugin.handler.state
     return describe_choice(state.choice, state)[-1], average, runs.weights(net)
 
 
-def train_loop_on_slow_link(rank, folder):
-    with measured_link(SLOW):
-        return train_loop(rank, folder)
-
-
 @pytest.mark.processes
 def test_a_loop_keeps_equal_workers_and_is_told_of_gossip(tmp_path):
-    (line, *first), (_, *second) = run(2, train_loop_on_slow_link, str(tmp_path))
+    (line, *first), (_, *second) = run(2, train_loop, str(tmp_path))
     torch.testing.assert_close(first, second, rtol=0, atol=0)
     assert line.startswith("hf-decentral: `decentral_method: gossip` would reach the same loss about ")
     assert line.endswith("since the script's own training loop may rely on equal weights on all machines.")
@@ -168,6 +166,11 @@ def train_with_own_code(rank, folder):
             assert "the callback Prunes" in pruned.plugin.handler.state.choice.gossip_doubt
             layer = prune.remove(pruned.model.transformer.wpe, "weight")
             assert (layer.weight == 0).float().mean() == 0.5
+        known.add_callback(Prunes)
+        with patch("hf_decentral.trainer.lifecycle.warn_once") as warn:
+            known.args.max_steps = 1
+            known.train()
+        assert "the callback Prunes is new" in warn.call_args.args[0]
         assert "SGD" in train(folder, optim="sgd", max_steps=6).plugin.handler.state.choice.gossip_doubt
 
 
@@ -209,11 +212,11 @@ def test_every_candidate_is_charged_for_the_scripts_collectives(tmp_path):
 
 def train_on_small_disks(rank, folder):
     def train_with_room(name, link, size):
-        """Train on a disk of which only the first worker's report counts, with room for two checkpoints."""
+        """Train on a disk with room for two checkpoints of this size."""
         usage = shutil.disk_usage(folder)._replace(free=int(2 * size))
+        saves = {"save_strategy": "steps", "save_steps": 2, "save_total_limit": 1}
         with measured_link(link), patch("shutil.disk_usage", return_value=usage):
-            trainer = train(f"{folder}/{name}", save_strategy="steps", save_steps=2 if link == FAST else 1,
-                            save_total_limit=1, max_steps=6)  # fmt: skip
+            trainer = train(f"{folder}/{name}", max_steps=6, **saves)
         torch.distributed.barrier()
         files = Path(folder, name, "checkpoint-6").iterdir()
         # The estimate leaves out the random states and the settings.

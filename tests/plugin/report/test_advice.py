@@ -117,11 +117,11 @@ def _train_on_a_slow_link(rank, folder):
     os.environ.update(OUR_LAUNCHER, GROUP_RANK=str(rank), LOCAL_RANK="0")
     lifecycle.measure_link_bandwidth = lambda *_: LinkBandwidth(1e4, False)  # loopback is too fast
     log, said = listen(), []
-    for topology, averaging, steps in (
-        ("allreduce", "int4", 2),
-        ("complete", "plain", 3),
-        ("complete", "stream(2, 2)", 16),
-    ):
+    for topology, averaging in (("allreduce", "int4"), ("complete", "plain")):
+        runs.shallow_trainer(folder, topology=topology, averaging=averaging, max_steps=3).train()
+        said.append("\n".join(record.getMessage() for record in log.buffer))
+        log.buffer.clear()
+    for topology, averaging, steps in (("allreduce", "int4", 2), ("complete", "stream(2, 2)", 16)):
         loop = Loop(topology=topology, averaging=averaging)
         loop.train(steps, pause=0.01)
         loop.figures()
@@ -133,9 +133,10 @@ def _train_on_a_slow_link(rank, folder):
 
 @pytest.mark.processes
 def test_runs_advise_in_their_first_steps_and_a_streamed_one_counts_its_steps(tmp_path):
-    (reduced, gossiped, streamed, automatic), others = run(2, _train_on_a_slow_link, str(tmp_path))
+    (reduced, gossiped, loop, streamed, automatic), others = run(2, _train_on_a_slow_link, str(tmp_path))
     advice = "DECENTRAL_METHOD=auto), drop topology and averaging, and resume"
     assert f"{advice}.\n" in reduced and f"{advice}.\n" in gossiped
+    assert "streamed gossip" in reduced and "streamed gossip" not in loop  # auto never takes it in a loop
     ratio = estimate_gossip_ratio(Training(has_accumadam=False))
     assert f"same loss with an assumed {ratio:g} times the steps" in gossiped
     ratio = estimate_stream_ratio(Training(steps=16, has_accumadam=False), 2)
