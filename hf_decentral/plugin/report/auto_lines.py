@@ -89,7 +89,7 @@ def _offer_gossip(choice: Choice) -> list[str]:
     if choice.gossip_gain < WORTH_MORE_STEPS or choice.is_from_checkpoint:
         return []
     return [
-        f"{PREFIX} `decentral_method: gossip` would reach the same loss about {_round(choice.gossip_gain):g} "
+        f"{PREFIX} `decentral_method: gossip` could reach the same loss about {_round(choice.gossip_gain):g} "
         f"times as soon. `auto` does not take gossip here, since {choice.gossip_doubt}."
     ]
 

@@ -136,7 +136,7 @@ def train_loop(rank, folder):
 def test_a_loop_keeps_equal_workers_and_is_told_of_gossip(tmp_path):
     (line, *first), (_, *second) = run(2, train_loop, str(tmp_path))
     torch.testing.assert_close(first, second, rtol=0, atol=0)
-    assert line.startswith("hf-decentral: `decentral_method: gossip` would reach the same loss about ")
+    assert line.startswith("hf-decentral: `decentral_method: gossip` could reach the same loss about ")
     assert line.endswith("since the script's own training loop may rely on equal weights on all machines.")
 
 
