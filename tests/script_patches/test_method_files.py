@@ -26,7 +26,10 @@ def test_a_file_for_several_nodes_has_only_the_guides_setting(name):
     ("method", "phrases"),
     [
         ("gossip", ["2 workers on 2 machines choose how to gossip", "accumadam", "topology auto: "]),
-        ("auto", ["hf-decentral: 2 machines, ", "with your adamw", "without this package: ", "details: "]),
+        (
+            "auto",
+            ["hf-decentral: 2 machines (cpu), ", "with your adamw", "without this package: ", "details: "],
+        ),
     ],
 )
 def test_a_file_trains_an_unmodified_script_on_two_nodes(tmp_path, method, phrases):
