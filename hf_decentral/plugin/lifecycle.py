@@ -32,6 +32,7 @@ from hf_decentral.sync.transport.link_test import measure_link_bandwidth, ring_a
 from hf_decentral.sync.transport.places import assign_host_numbers
 from hf_decentral.sync.transport.processes import get_comm_device
 from hf_decentral.sync.transport.stopwatch import read_clock_after_device_sync
+from hf_decentral.utils.combinations import GOSSIP, make_refusal
 from hf_decentral.utils.launched import find_output_dir
 
 # A link has low latency if a small All-Reduce takes less than this.
@@ -75,6 +76,13 @@ class RunLifecycle:
         Args:
             sharding: the name of the library, such as FSDP, that shards one model over all processes.
         """
+        # Under auto, a job gossips only if it has no code that would reallocate AdaLoRA's ranks.
+        if (
+            self.handler.replicas_differ
+            and self.handler.config.workers > 1
+            and not self._state.began_under_auto
+        ):
+            _refuse_adalora(model)
         began = time.perf_counter()
         self._num_starts += 1
         if self._num_starts == 1:
@@ -204,3 +212,11 @@ class RunLifecycle:
 
 def _count_prepared_objects(accelerator: Accelerator) -> tuple[int, ...]:
     return len(accelerator._dataloaders), len(accelerator._optimizers), len(accelerator._schedulers)
+
+
+def _refuse_adalora(model: nn.Module) -> None:
+    """Refuse an adapter that is certain to differ, long before its first mask would stop the run."""
+    for module in model.modules():
+        for config in vars(module).get("peft_config", {}).values():
+            if getattr(config, "peft_type", None) == "ADALORA" and not config.inference_mode:
+                raise make_refusal(GOSSIP, "AdaLoRA")

@@ -47,10 +47,17 @@ class PaddingWatch:
             table for p in self._parameters for table in (p._backward_hooks, p._post_accumulate_grad_hooks)
         ]
         hooks = [hook for table in filter(None, self._tables + tables) for hook in table.values()]
+        # In some steps, gossip's own hooks read the gradients.
+        hooks = [hook for hook in hooks if not _is_own_hook(hook)]
         if hooks != self._hooks:
             self._hooks = hooks
             self._rule = _find_rule(self._trainer, self._loss, self._models, hooks)
         return self._rule
+
+
+def _is_own_hook(hook: object) -> bool:
+    function = getattr(hook, "func", None)
+    return getattr(function, "__module__", "") == "hf_decentral.sync.gossip.decisions"
 
 
 def _find_rule(

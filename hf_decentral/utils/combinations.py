@@ -65,6 +65,10 @@ REFUSED = {
             "DistributedDataParallel averages gradients, so it cannot gossip",
             "use the topology allreduce, or replace the wrapper by hf_decentral.decentralize(optimizer)",
         ),
+        "AdaLoRA": Conflict(
+            "each worker would keep other ranks, which it chooses by its own gradients",
+            "use `method: compression`, or LoRA",
+        ),
         "look_ahead": Conflict("only All-Reduce looks ahead", "use topology='allreduce', or look_ahead=0"),
         "--auto_find_batch_size": Conflict("it restarts only the worker that ran out of memory"),
         "DataParallel": Conflict(

@@ -4,6 +4,7 @@ import gc
 import os
 from contextlib import ExitStack
 from functools import cache
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -160,6 +161,7 @@ OTHER_ROWS = {
     (ELASTIC, "a topology of fixed size"): ((LOOP, GOSSIP), {"TOPOLOGY": "hypercube", "SLOTS": "4"}),
     (ELASTIC, "push-sum or above(...)"): ((LOOP, GOSSIP), {"TOPOLOGY": "above(0.1, ring)", "SLOTS": "2"}),
     (ELASTIC, "other kinds of gossip"): ((LOOP, GOSSIP), {"AVERAGING": "int4"}),
+    (GOSSIP, "AdaLoRA"): ((TRAINER,), {"has_adalora": True}),
     (GOSSIP, "look_ahead"): ((LOOP,), {"LOOK_AHEAD": "0.5"}),
     (GOSSIP, "--auto_find_batch_size"): ((TRAINER,), {"auto_find_batch_size": True}),
     (GOSSIP, "DataParallel"): ((TRAINER,), {"gpus": 2}),
@@ -224,6 +226,8 @@ def visit(rank, name, folder):
     settings(folder)
     net, replicas = Net(), options.pop("replicas", 2)
     net.is_distributed_loading_by_transformers = options.pop("is_distributed", False)
+    if options.pop("has_adalora", False):
+        net.peft_config = {"default": SimpleNamespace(peft_type="ADALORA", inference_mode=False)}
     tp_size = options.pop("tp_size", 1)
     mesh = FSDP2 in cell and ParallelismConfig(replicas, 4 // replicas // tp_size, tp_size)
     if SAVE_ON_LOSS in cell and ELASTIC not in cell:

@@ -8,6 +8,7 @@ The main modules::
     exchange.py    the interface of the two exchanges: bucket_exchange.py and stream/
     handle.py      ``Gossip``, through which a script controls the exchange
     consensus.py   the mean of all workers, as for an evaluation
+    decisions.py   stops a script whose workers decide differently, as on a mask
     averaging/     the table of methods, their interface, and plain and compressed averaging
     stream/        streamed gossip, for slow links
 

@@ -16,6 +16,7 @@ from torch.utils.hooks import RemovableHandle
 from hf_decentral.errors import DivergenceError, ParameterError
 from hf_decentral.rounds import Order
 from hf_decentral.sync.gossip.averaging import is_stream
+from hf_decentral.sync.gossip.decisions import DecisionCheck
 from hf_decentral.sync.gossip.deferral import AverageDeferral, plan_allows_deferral
 from hf_decentral.sync.gossip.registry import STATE_KEY
 from hf_decentral.sync.replicas.deferred import is_averaging_optimizer
@@ -69,6 +70,7 @@ class GossipHooks:
         self._outermost_step_frame: FrameType | None = None
         self._nonfinite_steps_in_a_row = 0
         self._gpu_check: _GpuCheck | None = None
+        self._decisions = DecisionCheck(gossip, model) if DecisionCheck.is_needed(gossip) else None
 
         self._hook_handles = self._register_optimizer_hooks()
         if model is not None:
@@ -110,6 +112,8 @@ class GossipHooks:
         """Remove all hooks from the optimizer and the model."""
         for handle in self._hook_handles:
             handle.remove()
+        if self._decisions is not None:
+            self._decisions.remove()
         if self._supported_amp_scaling is None:
             delattr(self._optimizer, _SUPPORTS_AMP_SCALING)
         else:
@@ -163,6 +167,8 @@ class GossipHooks:
                 "parameters than those that are being sent",
                 "call backward() yourself and then step() without a closure; L-BFGS cannot be decentralized",
             )
+        if self._decisions is not None:
+            self._decisions.before_averaging()
         if not self._gossip.is_step_without_update:
             self._check_gradients()
         self._outermost_step_frame = caller
@@ -174,6 +180,8 @@ class GossipHooks:
         collecting = nullcontext() if deferral is None else deferral.collect()
         with torch.no_grad(), collecting:
             self._gossip.before_step()
+        if self._decisions is not None:
+            self._decisions.before_update()
 
     @_disable_dynamo
     def _run_gossip_after_step(
@@ -182,8 +190,12 @@ class GossipHooks:
         if find_optimizer_step_frame() is self._outermost_step_frame:
             self._outermost_step_frame = None
             try:
+                if self._decisions is not None:
+                    self._decisions.after_update()
                 with torch.no_grad():
                     self._gossip.after_step()
+                if self._decisions is not None:
+                    self._decisions.after_step()
             finally:
                 # AccumAdam's update has copied the weights into the send buffers. The script may change the
                 # weights from now on, so later rounds must not reuse those copies.

@@ -26,7 +26,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from hf_decentral.errors import ParameterError, SettingsError
+from hf_decentral.errors import SettingsError
 from hf_decentral.rounds import Order, Round
 from hf_decentral.sync.codecs.base import Span
 from hf_decentral.sync.gossip.averaging.rules import ParameterAveragingRule
@@ -280,12 +280,6 @@ class GossipPlan:
 
     def check_optimizer(self, optimizer: Optimizer) -> None:
         """Check that this plan's averaging methods work with an optimizer."""
-        if hasattr(optimizer, "consolidate_state_dict") and getattr(optimizer, "world_size", 1) > 1:
-            raise ParameterError(
-                f"a {type(optimizer).__name__} was given, which divides the parameters among the workers",
-                "under gossip each worker updates all of them, or each would learn from one worker's data",
-                "use the optimizer that it wraps, or topology='allreduce'",
-            )
         self.method.check(replace(self, optimizer=optimizer))
         params = (p for group in optimizer.param_groups for p in group["params"])
         if self.method.rejects_complex_parameters and any(p.is_complex() for p in params):

@@ -1,0 +1,417 @@
+"""Stop a run whose script decides something that DDP keeps equal, and that gossip cannot average.
+
+The mean of two weights is a weight, but the mean of two decisions is none. Two kinds are compared:
+
+- **Which worker updates a parameter.** An optimizer that deals the parameters out, and sends each result to
+  the others, trains every parameter on one worker's data.
+- **Which elements are masked.** A mask that follows from a worker's own weights or gradients differs from the
+  other workers', and the mean model has none of them.
+
+Only what the script does counts. So zeros that come from the data, as in an unused expert or an embedding's
+row, are no mask. A run without such decisions sends nothing for this check.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import threading
+from collections import Counter
+from collections.abc import Callable
+from contextlib import suppress
+from functools import cache, partial
+from itertools import count
+from typing import Any, NamedTuple
+from weakref import WeakSet
+
+import numpy
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.utils.hooks import RemovableHandle
+
+from hf_decentral.errors import MismatchError, ParameterError
+from hf_decentral.rounds import Order
+from hf_decentral.sync.gossip.step import GossipStep
+from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
+from hf_decentral.sync.replicas.local_tensors import is_worker_local
+from hf_decentral.sync.replicas.parameters import get_params, get_trainable_params, is_dtensor, to_local
+from hf_decentral.sync.transport import interception
+from hf_decentral.sync.transport.processes import ProcessTransport, gather_from_all_processes
+
+_ADVICE = "use `method: compression`, under which all workers keep equal weights and gradients"
+_WATCHED_UPDATES = 3  # A warm-up's first steps may have the learning rate 0.
+_LOCAL_OPTIMIZERS = "torch.optim.", "hf_decentral."
+# Masks are looked for in two steps in a row. The period of that grows with the run, so that it costs nothing.
+_MIN_PERIOD = 8
+_MAX_PERIOD = 256
+_SAMPLED_ELEMENTS = 1 << 17  # of all parameters together
+_MIN_SAMPLED_ELEMENTS = 128  # of each
+_SAMPLED_DTYPES = torch.float64, torch.float32, torch.float16, torch.bfloat16, torch.uint8, torch.bool
+_WEIGHTS = "the weights"
+_GRADIENT = "the gradient"
+_BUFFER = "a buffer"
+
+_serial = count()  # Checks are created collectively, so their numbers are equal on all workers.
+_checks: WeakSet[DecisionCheck] = WeakSet()
+_Place = tuple[str, str]  # what is masked, and the name of its parameter
+_Samples = dict[_Place, Tensor]
+
+
+class _Mask(NamedTuple):
+    """Sets of a tensor's sampled elements, as bits. An element that was zero anyway is in neither."""
+
+    zeroed: int
+    kept: int
+
+
+class _Look(NamedTuple):
+    """Samples from before and after the script's code in one step. They are valid once the event passed."""
+
+    before: _Samples
+    after: _Samples
+    copied: torch.cuda.Event | None
+
+
+class DecisionCheck:
+    """Compares the workers' decisions. The optimizer's hooks call its methods, in their order here."""
+
+    def __init__(self, gossip: GossipStep, model: nn.Module | None) -> None:
+        self._gossip = gossip
+        self._model = model
+        # The store may outlive a restart of the workers. The transport's name tells the shards apart.
+        restart = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")
+        transport_name = getattr(gossip.transport, "name", "")
+        self._key = f"hf_decentral/decisions/{restart}/{transport_name}/{next(_serial)}"
+        self._steps = 0  # Unlike gossip's step, no loaded checkpoint sets this back.
+        self._update_collectives: set[str] = set()
+        self._thread = 0
+        self._watched: dict[str, Tensor] = {}
+        self._sample_size = 0
+        self._before: _Samples = {}
+        self._gradient_hooks: dict[Tensor, RemovableHandle] = {}
+        self._looks: list[_Look] = []
+        self._looked_at_step = 0
+        self._published: dict[_Place, _Mask] = {}
+        self._prunings = Counter[str]()
+        _checks.add(self)
+        _watch_pruning()
+
+    @staticmethod
+    def is_needed(gossip: GossipStep) -> bool:
+        """Return whether the workers are several processes of one process group."""
+        is_distributed = isinstance(gossip.transport, ProcessTransport) and dist.is_initialized()
+        return is_distributed and gossip.workers > 1
+
+    def before_averaging(self) -> None:
+        """Look at what the script has masked since the last step, if that is due."""
+        if self._watched:
+            self._end_look()
+        if len(self._looks) == 2:
+            self._compare_masks()
+
+    def before_update(self) -> None:
+        """Watch whether the first updates of another library's optimizer communicate."""
+        if self._steps >= _WATCHED_UPDATES or self._gossip.is_step_without_update:
+            return
+        if type(self._gossip.optimizer).__module__.startswith(_LOCAL_OPTIMIZERS):
+            return
+        self._thread = threading.get_ident()
+        self._update_collectives = set()
+        interception.wrap_process_group_methods()
+        if self._observe_collective not in interception.observers:
+            interception.observers.append(self._observe_collective)
+
+    def after_update(self) -> None:
+        """Compare who has updated each parameter, if the update has made the workers wait for each other."""
+        if self._thread:
+            self._stop_observing()
+            if self._update_collectives:
+                self._compare_updates()
+
+    def after_step(self) -> None:
+        """Count the step, and sample the weights if the next one looks for masks."""
+        self._steps += 1
+        period = min(max(_MIN_PERIOD, 1 << self._steps.bit_length() >> 3), _MAX_PERIOD)
+        place = self._steps % period
+        if place == 1 and len(self._looks) < 2:
+            self._looks = []
+            self._looked_at_step = self._steps
+            self._begin_look()
+        elif self._steps == self._looked_at_step + 1 and self._looks:
+            self._begin_look()
+
+    def remove(self) -> None:
+        """Stop watching."""
+        self._stop_observing()
+        self._remove_gradient_hooks()
+        _checks.discard(self)
+
+    # ---- which worker updates a parameter ----
+
+    def _observe_collective(self, name: str, group: dist.ProcessGroup) -> None:
+        if threading.get_ident() != self._thread or group.size() < self._gossip.workers:
+            return
+        if not set(dist.get_process_group_ranks(group)) <= set(self._gossip.transport.shard_group):
+            self._update_collectives.add(name)
+
+    def _stop_observing(self) -> None:
+        self._thread = 0
+        if self._observe_collective in interception.observers:
+            interception.observers.remove(self._observe_collective)
+
+    def _compare_updates(self) -> None:
+        """Raise on all workers if the optimizer has dealt the parameters out. Collective."""
+        gossip = self._gossip
+        optimizer = gossip.optimizer
+        updates = {}
+        for index, p in enumerate(get_params(optimizer)):
+            if p.grad is not None and not is_worker_local(p):
+                has_state = bool(optimizer.state.get(p))
+                updates[index] = has_state, compute_tensor_checksum(p), compute_tensor_checksum(p.grad)
+        by_worker = gossip.transport.gather(updates)
+
+        # Workers that send each other their results, and not their gradients, end up with equal weights.
+        has_sent_results = any("reduce" not in name for name in self._update_collectives)
+        is_dealt = False
+        indices = count()
+        for group in optimizer.param_groups:
+            are_equal = []
+            for index in [next(indices) for _ in group["params"]]:
+                if all(index in other for other in by_worker):
+                    states, weights, gradients = map(set, zip(*(x[index] for x in by_worker), strict=True))
+                    is_dealt |= len(states) > 1
+                    if len(gradients) > 1:
+                        are_equal.append(len(weights) == 1)
+            is_dealt |= has_sent_results and group.get("lr", 1) != 0 and set(are_equal) == {True}
+
+        if any(gather_from_all_processes(gossip.transport, is_dealt)):
+            raise ParameterError(
+                f"a {type(optimizer).__name__} was given, which divides the parameters among the workers",
+                "under gossip each worker updates all of them, or each would learn from one worker's data",
+                f"give an optimizer for a single process, or {_ADVICE}",
+            )
+
+    # ---- which elements are masked ----
+
+    def _begin_look(self) -> None:
+        """Sample the weights that a step has left, and the gradients as autograd will compute them."""
+        gossip = self._gossip
+        self._remove_gradient_hooks()
+        params = [p for p in get_trainable_params(gossip.optimizer) if _can_sample(p)]
+        if not params or not gossip.slices.are_views:
+            return
+        self._watched = {
+            gossip.describe_parameter(p): p for p in params if p.device == params[0].device and p.is_leaf
+        }
+        self._sample_size = max(_MIN_SAMPLED_ELEMENTS, _SAMPLED_ELEMENTS // len(params))
+        self._before = {}
+        if gossip.plan.order is not Order.CTA:  # which writes the weights between the steps itself
+            self._before = _copy({(_WEIGHTS, name): self._sample(p) for name, p in self._watched.items()})
+        for name, p in self._watched.items():
+            self._gradient_hooks[p] = _register_first_hook(p, partial(self._record_gradient, name))
+
+    def _record_gradient(self, name: str, gradient: Tensor | None) -> None:
+        if not torch.compiler.is_compiling() and gradient is not None and _can_sample(gradient):
+            self._before[_GRADIENT, name] = self._sample(gradient).clone()
+
+    def _remove_gradient_hooks(self) -> None:
+        while self._gradient_hooks:
+            p, handle = self._gradient_hooks.popitem()
+            handle.remove()
+            if not p._backward_hooks:
+                p._backward_hooks = None  # Autograd would still take the GIL to visit an empty table.
+
+    def _end_look(self) -> None:
+        """Sample the same elements again, and the buffers that may be masks. No GPU is waited for."""
+        self._remove_gradient_hooks()
+        after = {}
+        for kind, name in self._before:
+            tensor = self._watched[name] if kind == _WEIGHTS else self._watched[name].grad
+            if tensor is not None and _can_sample(tensor):
+                after[kind, name] = self._sample(tensor)
+        names = {id(p): name for name, p in self._watched.items()}
+        modules = () if self._model is None else self._model.modules()
+        for module in modules:
+            for buffer_name, buffer in module._buffers.items():
+                p = _find_parameter_of_shape(module, buffer)
+                if id(p) in names and buffer is not None:
+                    after[_BUFFER, f"{names[id(p)]}, {buffer_name!r},"] = self._sample(buffer)
+
+        before = _copy(self._before, "cpu")
+        after = _copy(after, "cpu")
+        device = next(iter(self._watched.values())).device
+        copied = torch.cuda.current_stream(device).record_event() if device.type == "cuda" else None
+        self._looks.append(_Look(before, after, copied))
+        self._before = {}
+        self._watched = {}
+
+    def _sample(self, tensor: Tensor) -> Tensor:
+        return to_local(tensor).detach().reshape(-1)[:: self._find_stride(tensor)]
+
+    def _find_stride(self, tensor: Tensor) -> int:
+        return (to_local(tensor).numel() // self._sample_size) | 1  # An even one would miss most columns.
+
+    def _compare_masks(self) -> None:
+        """Raise if this worker's masks contradict those of the first worker that has published any."""
+        copied = self._looks[-1].copied
+        if copied is not None and not copied.query():  # type: ignore[no-untyped-call]
+            return
+        masks = _find_lasting_masks(*map(_find_masks, self._looks))
+        self._looks = []
+        if masks == self._published:
+            return
+        self._published = masks
+        if not any(mask.zeroed for mask in masks.values()):
+            return
+
+        if self._gossip.plan.method.stream is not None:
+            self._check_stream_keeps(masks)
+        rows = [(*place, f"{mask.zeroed:x}", f"{mask.kept:x}") for place, mask in masks.items()]
+        worker, first_rows = self._publish(f"masks/{self._looked_at_step}", rows)
+        for kind, name, zeroed, kept in first_rows:
+            own = masks.get((kind, name), _Mask(0, 0))
+            if own.zeroed & int(kept, 16) or own.kept & int(zeroed, 16):
+                raise self._make_mask_error(f"{kind} of {name}", worker)
+
+    def _check_stream_keeps(self, masks: dict[_Place, _Mask]) -> None:
+        """Raise if a gradient's mask holds weights that the stream would move.
+
+        Its signs have no zero, so it keeps only whole rows, and weights that are zero.
+        """
+        for p in get_trainable_params(self._gossip.optimizer):
+            name = self._gossip.describe_parameter(p)
+            mask = masks.get((_GRADIENT, name))
+            if mask is None or not mask.zeroed or p.grad is None or p.dim() < 2:
+                continue
+            gradient = to_local(p.grad).flatten(1)
+            would_move = gradient.ne(0).any(1, keepdim=True) & to_local(p).flatten(1).ne(0) & gradient.eq(0)
+            if mask.zeroed & _to_bits(self._sample(would_move).cpu()):
+                raise ParameterError(
+                    f"the script masks single elements of the gradient of {name}",
+                    "streamed gossip would still move those weights, unless they are zero",
+                    _ADVICE,
+                )
+
+    def compare_pruning(self, p: Tensor, mask: Tensor) -> None:
+        """Raise if another worker has pruned a parameter of this optimizer with another mask."""
+        if not any(p is own for own in get_trainable_params(self._gossip.optimizer)):
+            return
+        name = self._gossip.describe_parameter(p)
+        key = f"pruning/{self._steps}/{name}"
+        self._prunings[key] += 1
+        checksum = compute_tensor_checksum(mask)
+        worker, first = self._publish(f"{key}/{self._prunings[key]}", checksum)
+        if first != checksum:
+            raise self._make_mask_error(f"{_WEIGHTS} of {name}", worker)
+
+    def _publish(self, key: str, decision: Any) -> Any:
+        """Return the first worker that has published under a key, and its decision. It waits for no other."""
+        own = [self._gossip.transport.local[0], decision]
+        with suppress(RuntimeError, ValueError):  # Training does not need the store.
+            store = dist.distributed_c10d._get_default_store()
+            return json.loads(store.compare_set(f"{self._key}/{key}", "", json.dumps(own)))
+        return own
+
+    def _make_mask_error(self, subject: str, other_worker: int) -> MismatchError:
+        first, second = sorted((self._gossip.transport.local[0], other_worker))
+        return MismatchError(
+            f"workers {first} and {second} mask different elements in {subject}",
+            "expected one mask: under gossip each worker has other weights and gradients, and the mean of "
+            "their models has neither mask",
+            f"{_ADVICE}; or compute the mask from equal weights, after average_parameters()",
+        )
+
+
+def _can_sample(tensor: Tensor) -> bool:
+    is_dense = (type(tensor) in (Tensor, nn.Parameter) or is_dtensor(tensor)) and not tensor.is_sparse
+    return is_dense and tensor.dtype in _SAMPLED_DTYPES and (tensor.is_cpu or tensor.is_cuda)
+
+
+def _find_parameter_of_shape(module: nn.Module, buffer: Tensor | None) -> Tensor | None:
+    """Return the parameter of a module that a buffer may mask."""
+    if buffer is None or not _can_sample(buffer) or is_worker_local(buffer):
+        return None
+    for p in module._parameters.values():
+        if p is not None and _can_sample(p) and (p.shape, p.device) == (buffer.shape, buffer.device):
+            return p
+    return None
+
+
+def _register_first_hook(p: Tensor, hook: Callable[[Tensor], None]) -> RemovableHandle:
+    """Register a hook that sees a gradient before the script's hooks, which may mask it."""
+    handle: RemovableHandle = p.register_hook(hook)  # type: ignore[no-untyped-call]
+    hooks: Any = p._backward_hooks
+    # Autograd follows the order of insertion, which move_to_end() does not change.
+    for key in list(hooks)[:-1]:
+        hooks[key] = hooks.pop(key)
+    return handle
+
+
+def _copy(samples: _Samples, device: str | None = None) -> _Samples:
+    """Return a copy of some samples, which takes one kernel."""
+    if not samples:
+        return {}
+    joined = torch.cat(list(samples.values()))
+    parts = joined.to(device, non_blocking=True).split([len(sample) for sample in samples.values()])
+    return dict(zip(samples, parts, strict=True))
+
+
+def _to_bits(flags: Tensor) -> int:
+    return int.from_bytes(numpy.packbits(flags.numpy()).tobytes())
+
+
+def _find_masks(look: _Look) -> dict[_Place, _Mask]:
+    """Return the elements that the script has zeroed in one step, and those that it has kept."""
+    masks = {}
+    for place, after in look.after.items():
+        is_kept = after != 0
+        if place[0] == _BUFFER:
+            if (after[is_kept] == 1).all():
+                masks[place] = _Mask(_to_bits(~is_kept), _to_bits(is_kept))
+            continue
+        before = look.before[place]
+        kept = _to_bits(is_kept)
+        # A gradient of only zeros belongs to a step that this worker skips.
+        if len(before) != len(after) or (place[0] == _GRADIENT and not kept):
+            continue
+        zeroed = _to_bits(before != 0) & ~kept
+        # A clamp at zero is no decision, since the mean of such weights is not negative either.
+        if zeroed and zeroed & _to_bits(before < 0) and kept and not (after < 0).any():
+            zeroed = 0
+        masks[place] = _Mask(zeroed, kept)
+    return masks
+
+
+def _find_lasting_masks(first: dict[_Place, _Mask], second: dict[_Place, _Mask]) -> dict[_Place, _Mask]:
+    """Return what the masks of two steps share.
+
+    Gradients and buffers whose masks change from step to step are left out. Such masks are noise, as dropout
+    is, which the workers need not share.
+    """
+    masks = {}
+    noisy = set()
+    for place in first:
+        if place in second:
+            old = first[place]
+            new = second[place]
+            masks[place] = _Mask(old.zeroed & new.zeroed, old.kept & new.kept)
+            if place[0] != _WEIGHTS and (old.zeroed & new.kept or old.kept & new.zeroed):
+                noisy.add(place[0])
+    masked_kinds = {kind for (kind, _), mask in masks.items() if mask.zeroed} - noisy
+    return {place: mask for place, mask in masks.items() if place[0] in masked_kinds}
+
+
+@cache
+def _watch_pruning() -> None:
+    nn.modules.module.register_module_buffer_registration_hook(_compare_pruning)
+
+
+def _compare_pruning(module: nn.Module, name: str, buffer: Tensor | None) -> None:
+    """Compare the mask that ``torch.nn.utils.prune`` registers at once, since a save may follow."""
+    if torch.compiler.is_compiling() or buffer is None or not name.endswith("_mask"):
+        return
+    p = module._parameters.get(name.removesuffix("_mask") + "_orig")
+    if p is not None:
+        for check in list(_checks):
+            check.compare_pruning(p, buffer)
