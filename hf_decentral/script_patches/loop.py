@@ -8,17 +8,23 @@ from __future__ import annotations
 from functools import partial
 from pathlib import Path
 from typing import Any
+from weakref import WeakSet
 
+import torch
 import torch.distributed as dist
 from accelerate import Accelerator
 from torch import nn
+from torch.optim import Optimizer
 
 from hf_decentral.job.checkpoint.folder import MANIFEST
+from hf_decentral.plugin.followers import WeightCopyTracker
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.plugin.wrapping import call_with_replaced_method
-from hf_decentral.script_patches.followers import WeightCopyTracker
 from hf_decentral.script_patches.rendezvous import AllRanksCallDetector
+from hf_decentral.sync.gossip import consensus
+from hf_decentral.sync.gossip.registry import find_gossip_handle
 from hf_decentral.sync.handlers.skipped_steps import GRACE_SECONDS, skipped_steps
+from hf_decentral.sync.replicas.steps import is_read_for_distributed_checkpoint
 from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.method_wrappers import (
     AcceleratorLayer,
@@ -40,6 +46,7 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
         """Attach to an Accelerator, and wrap ``save_state`` so that one process may call it alone."""
         super().attach(accelerator, *args, **kwargs)
         self._weight_copies = WeightCopyTracker()
+        self._hooked_optimizers = WeakSet[Optimizer]()
         install_wrappers(accelerator, self._load_state)
         if self.workers == 1 or self.backend.stock_sharding:
             return self
@@ -76,6 +83,10 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
         """
         if not self.handler.replicas_differ:
             return
+        for optimizer in self.handler.optimizers:
+            if optimizer not in self._hooked_optimizers:
+                self._hooked_optimizers.add(optimizer)
+                optimizer.register_state_dict_post_hook(self._average_moments_for_distributed_checkpoint)
         for model in self.accelerator._models:
             if (
                 not self._weight_copies.has_searched_for_copies(model)
@@ -83,6 +94,36 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
                 and model in self._list_gossiping_models()
             ):
                 self._weight_copies.find_and_record_copies(model, self.accelerator._models)
+
+    def _average_moments_for_distributed_checkpoint(
+        self, optimizer: Optimizer, state: dict[str, Any]
+    ) -> dict[str, Any] | None:
+        """Return an optimizer's state with the workers' mean moments, if all of them make this call.
+
+        torch.distributed.checkpoint takes the workers' tensors for equal, and saves each from any of them.
+        """
+        handle = find_gossip_handle(optimizer)
+        if handle is None or handle.workers == 1 or not is_read_for_distributed_checkpoint():
+            return None
+        skipped_steps.catch_up("moments", self._grace_seconds)
+        steps = self._total_optimizer_steps
+        if self._rendezvous is not None and not self._rendezvous.do_all_ranks_reach_call("moments", steps):
+            return None
+
+        moments = {
+            (key, name): value
+            for key, entries in state.get("state", {}).items()
+            for name, value in entries.items()
+            if torch.is_tensor(value) and value.is_floating_point() and value.dim()
+        }
+        # A worker has no state for a parameter that it has never used.
+        first, *others = self.gather(list(moments))
+        shared = set(first).intersection(*others)
+        mean = {key: dict(entries) for key, entries in state.get("state", {}).items()}
+        for key, name in filter(shared.__contains__, first):
+            mean[key][name] = moments[key, name].detach().clone()
+            consensus.average_over_workers_(mean[key][name], handle.transport_for_unsliced_tensors)
+        return state | {"state": mean} if shared else None
 
     def _average_weight_copies(self) -> None:
         for model in self._list_gossiping_models():

@@ -125,6 +125,7 @@ def _install_synced_callbacks(
         trainer._make_desync_detecting_gather("a decision of a callback"),
         use_averaged_weights,
         before_optimizer_step,
+        trainer.plugin if may_gossip else None,
     )
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from transformers import EarlyStoppingCallback, Trainer, TrainerCallback
 from transformers.trainer_callback import CallbackHandler, TrainerControl, TrainerState
@@ -17,6 +17,10 @@ from hf_decentral.errors import MismatchError, PeerLost
 from hf_decentral.job.checkpoint.disks import Gather
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 
+if TYPE_CHECKING:
+    from hf_decentral.plugin.followers import WeightCopyTracker
+
+_LIBRARIES = "transformers.", "hf_decentral."
 _CONTROL_FLAGS = ("should_training_stop", "should_epoch_stop", "should_save", "should_evaluate", "should_log")
 _EVENTS_OF_A_STEP = (
     "on_step_begin",
@@ -85,6 +89,7 @@ class SyncedCallbackHandler(CallbackHandler):
         use_averaged_weights: returns a context in which the model holds the averaged weights; None if all
             workers' weights are equal. ``on_save`` callbacks run in it, so that they see the saved weights.
         before_optimizer_step: is called right before the optimizer's step.
+        plugin: with it, a callback's copy of the weights, such as an EMA, is averaged under gossip.
     """
 
     def __init__(
@@ -93,6 +98,7 @@ class SyncedCallbackHandler(CallbackHandler):
         gather: Gather,
         use_averaged_weights: Callable[[], AbstractContextManager[None]] | None,
         before_optimizer_step: Callable[[], None] = lambda: None,
+        plugin: DecentralizedPlugin | None = None,
     ) -> None:
         super().__init__(
             handler.callbacks,
@@ -104,6 +110,9 @@ class SyncedCallbackHandler(CallbackHandler):
         self._gather = gather
         self._use_averaged_weights = use_averaged_weights
         self._before_optimizer_step = before_optimizer_step
+        self._plugin = plugin
+        self._may_copy_weights = False
+        self._weight_copies: WeightCopyTracker | None = None
         self._events_to_sync: frozenset[str] = frozenset()
         self._deferred_flags: set[str] = set()
         # All workers have saved this step together. Only then may on_save average the weights, which is a
@@ -122,8 +131,13 @@ class SyncedCallbackHandler(CallbackHandler):
     def call_event(self, event: str, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
         """Call the callbacks, then synchronize the control flags if this event may have changed them."""
         if event == "on_train_begin":
-            self._events_to_sync = frozenset().union(*self._gather(self._list_events_to_sync()))
+            gathered = self._gather((self._list_events_to_sync(), self._has_custom_step_callback()))
+            self._events_to_sync = frozenset().union(*(events for events, _ in gathered))
+            self._may_copy_weights = all(has_callback for _, has_callback in gathered)
             self._deferred_flags = set()
+            self._weight_copies = None
+        if event == "on_train_end":
+            self._average_weight_copies(is_final=True)
 
         with self._use_averaged_weights_for_on_save(state) if event == "on_save" else nullcontext():
             control = super().call_event(event, args, state, control, **kwargs)
@@ -142,7 +156,40 @@ class SyncedCallbackHandler(CallbackHandler):
                 setattr(control, flag, False)
         if event not in _SYNCED_LATER:
             self.sync_flags_if_callback_handles(control, event)
+        if event == "on_step_end" and self._may_copy_weights and self._weight_copies is None:
+            self._search_for_weight_copies()
+        if event in ("on_step_end", "on_epoch_end") and (control.should_evaluate or control.should_save):
+            self._average_weight_copies(is_final=False)
         return control
+
+    def _has_custom_step_callback(self) -> bool:
+        classes = (type(callback) for callback in self.callbacks)
+        custom = (kind for kind in classes if not kind.__module__.startswith(_LIBRARIES))
+        return any(_handles_event(kind, event) for kind in custom for event in _EVENTS_OF_A_STEP)
+
+    def _search_for_weight_copies(self) -> None:
+        """Search after the first step of gossip, in which a callback may create its moving average."""
+        plugin = self._plugin
+        if plugin is None or plugin.elastic or plugin.axis is not None or not plugin.handler.replicas_differ:
+            return
+        if plugin.workers == 1 or not plugin.exchanges_parameters(self.model):
+            return
+        from hf_decentral.plugin.followers import WeightCopyTracker  # only gossip needs it
+
+        self._weight_copies = WeightCopyTracker()
+        self._weight_copies.find_and_record_copies(self.model, plugin.accelerator._models)
+
+    def _average_weight_copies(self, is_final: bool) -> None:
+        """Average a callback's moving average; on a stream's slow link, only at the end. Collective."""
+        plugin = self._plugin
+        if plugin is None or self._weight_copies is None:
+            return
+        is_link_slow = any(handle.stream is not None for handle in plugin.handles)
+        if is_final or not is_link_slow:
+            transport = plugin.handler.messages.transport
+            self._weight_copies.average_copies(
+                self.model, plugin.accelerator._models, transport, is_link_slow
+            )
 
     def _use_averaged_weights_for_on_save(self, state: TrainerState) -> AbstractContextManager[None]:
         """Return a context with the weights that were saved, if an ``on_save`` callback can see them."""
@@ -193,5 +240,5 @@ def _acts_same_on_all_workers(callback_class: type) -> bool:
     """
     if hasattr(callback_class, "decides_alike"):
         return bool(callback_class.decides_alike)
-    is_from_library = callback_class.__module__.startswith(("transformers.", "hf_decentral."))
+    is_from_library = callback_class.__module__.startswith(_LIBRARIES)
     return is_from_library and callback_class is not EarlyStoppingCallback

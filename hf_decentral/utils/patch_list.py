@@ -221,6 +221,7 @@ PATCHES = {
         Patch(
             "plugin.deepspeed", "DeepSpeedEngine.save_checkpoint DeepSpeedEngine.load_checkpoint", _NODE_GROUP
         ),
+        Patch("plugin.deepspeed", "DeepSpeedEngine._zero3_consolidated_16bit_state_dict", _NODE_GROUP),
         Patch(
             "plugin.deepspeed",
             "runtime.zero.stage_1_and_2.DeepSpeedZeroOptimizer.step",

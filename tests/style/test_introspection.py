@@ -11,8 +11,8 @@ import torch.distributed as dist
 from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict
 
 from hf_decentral.errors import CheckpointError, LaunchError
+from hf_decentral.plugin.followers import WeightCopyTracker
 from hf_decentral.script_patches import rendezvous
-from hf_decentral.script_patches.followers import WeightCopyTracker
 from hf_decentral.sync.allreduce.look_ahead import LookAhead
 from hf_decentral.utils.log import warn_once
 from tests.processes import run
@@ -27,7 +27,7 @@ INSPECTING = re.compile(
 REMAINING = {
     "sync/allreduce/hooks.py": "_getframe f_locals",  # FSDP2's gradients; raises if they are not there
     "sync/replicas/steps.py": "_getframe _getframe _getframe f_locals",
-    "script_patches/followers.py": "get_objects",
+    "plugin/followers.py": "get_objects",
     "sync/replicas/call_site.py": "_getframe walk_stack",
     "tools/simulator/base.py": "co_code co_names",  # a function's fingerprint, which is only compared
 }

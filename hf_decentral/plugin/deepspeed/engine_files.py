@@ -40,7 +40,7 @@ def make_stock_checkpoint_error(folder: Path) -> CheckpointError:
 
 
 class EngineFiles:
-    """Replaces ``save_checkpoint`` and ``load_checkpoint`` of one engine.
+    """Replaces the methods with which one engine saves and loads.
 
     Attributes:
         optimizer: the engine's ``ZeroOptimizer``, if it trains.
@@ -61,6 +61,16 @@ class EngineFiles:
         engine.save_checkpoint = self._save_by_node
         self._load = engine.load_checkpoint
         engine.load_checkpoint = self._load_by_node
+        self._gather = engine._zero3_consolidated_16bit_state_dict
+        engine._zero3_consolidated_16bit_state_dict = self._gather_mean
+
+    def _gather_mean(self, *args: Any, **kwargs: Any) -> Any:
+        """Return the trained weights that ZeRO-3's ``save_16bit_model()`` writes. Collective."""
+        self._handler.look_ahead.remove_offsets(self._engine)
+        with self._handler.averaged(self._engine):
+            state = self._gather(*args, **kwargs)
+            # On a CPU, a node of one process returns its stored weights, which are about to be restored.
+            return snapshot.clone_state_dict(state) if self._engine.device.type == "cpu" else state
 
     def _save_by_node(
         self,

@@ -206,8 +206,8 @@ def _send_first_nodes_values(groups: NodeGroups, params: list[Any], before: list
         synchronize_over_group(sent, groups.between, nn.Module())
     elif was_read:
         warn_once(
-            "The script has gathered one node's weights, as save_16bit_model() does, and not the mean of all "
-            "nodes. Call trainer.save_model() or accelerator.get_state_dict(model) on all processes instead."
+            "The script has gathered one node's weights, and not the mean of all nodes. Call "
+            "trainer.save_model() or accelerator.get_state_dict(model) on all processes instead."
         )
 
 

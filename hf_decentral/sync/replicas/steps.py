@@ -62,6 +62,13 @@ def is_dummy_step() -> bool:
     return any(_get_module_name(frame) == _STATE_DICT_MODULE for frame in _walk_stack())
 
 
+def is_read_for_distributed_checkpoint() -> bool:
+    """Return whether the script, and not Accelerate, has torch.distributed.checkpoint read a state."""
+    modules = [_get_module_name(frame) for frame in _walk_stack()]
+    is_read = any(module.startswith("torch.distributed.checkpoint.") for module in modules)
+    return is_read and "accelerate.utils.fsdp_utils" not in modules
+
+
 def can_load_state_entry(name: str) -> bool:
     """Return whether the load that follows this dummy step is known to accept an entry of this name.
 

@@ -115,7 +115,7 @@ def save_by_hand(folder, stage):
                 engine.module.model.norm.weight.data.fill_(2.0)
         own["model.norm.weight"].fill_(2.0)
     with runs.record_warnings() as read_warnings:
-        engine.save_16bit_model(folder / "one node")
+        engine.save_16bit_model(folder / "16 bits")
     gathered = accelerator.get_state_dict(engine)
     engine.save_checkpoint(folder, client_state={"epoch": 7})
     with use_local_weights():  # a read leaves the mean in the model until the next step
@@ -123,6 +123,7 @@ def save_by_hand(folder, stage):
     runs.take_step(accelerator, engine, optimizer, batch)
     assert engine.load_checkpoint(folder)[1]["epoch"] == 7
     saved = [read_weights(engine.module), gathered, get_fp32_state_dict_from_zero_checkpoint(folder)]
+    saved.append(torch.load(folder / "16 bits" / "pytorch_model.bin"))
     runs.take_step(accelerator, engine, optimizer, batch)
     return own, saved, read_warnings()
 

@@ -136,7 +136,7 @@ def test_saving_by_hand_gives_the_whole_mean(pairs, stage):
     mean = {name: (first[name] + second[name]) / 2 for name in first}
     for weights in saved + saved_by_second:
         assert_close({name: weights[name] for name in mean}, mean, 1e-7)
-    assert stage == 2 or "one node's weights" in warnings
+    assert "one node's weights" not in warnings
 
 
 def test_a_partitioned_teacher_is_averaged(pairs):

@@ -7,6 +7,7 @@ from functools import partial
 import pytest
 import torch
 from accelerate import Accelerator
+from safetensors.torch import load_file
 from torch import nn
 from torch.nn.utils import prune
 from torch.optim import SGD, AdamW
@@ -98,6 +99,22 @@ def train_pruned(folder, how, averaging="auto", first=0):
             if how == "after the step":
                 weight.data.mul_(mask)
         return *loop.plugin.handler.state.chosen_formats, int(model.weight[~mask].count_nonzero())
+
+
+def save_inside_accumulation(folder):
+    """Return the weights after the last step, what two saves give after a further pass, and the next step."""
+    with open_loop("split") as loop:
+        trained = loop.train(range(3))
+        expected = loop.train([3])
+    with open_loop("split") as loop:
+        loop.train(range(3))
+        with loop.accelerator.no_sync(loop.model):
+            loop.accelerator.backward(loop.compute_loss(3))
+        assert not torch.equal(loop.model.module.weight, trained)
+        loop.accelerator.save_model(loop.model, folder / str(runs.get_node()))
+        state = loop.model.module.state_dict()["weight"].clone()
+        saved = [load_file(file)["weight"] for file in folder.glob(f"{runs.get_node()}/model.safetensors")]
+        return trained, [state, *saved], expected, loop.train([3])
 
 
 def overflow(folder):
@@ -311,6 +328,7 @@ CASES = {
     **{name: (compare_passes, options) for name, options in PASSES.items()},
     **{f"pruned {name}": (train_pruned, options) for name, (options, _) in PRUNED.items()},
     **{f"other model {name}": (train_other_model, {"averaging": name}) for name in ("auto", "int4")},
+    "save inside": (save_inside_accumulation, {}),
     "compiled": (evaluate_compiled_model, {}),
     "evaluate_on_one_worker": (evaluate_on_one_worker, {}),
     **{name: (choose, {"name": name}) for name in OPTIMIZERS},
@@ -341,6 +359,14 @@ def results(tmp_path_factory):
 def test_a_loop_that_discards_gradients_gets_int4(results, case):
     assert [chosen for chosen, _ in results[case]] == [["int4"]] * 2
     assert "averages gradients several times in a step" in results[case][0][1]
+
+
+def test_a_save_inside_an_accumulation_has_the_optimizers_weights(results):
+    assert len(results["save inside"][0][1]) == 2
+    for trained, saved, expected, continued in results["save inside"]:
+        for weight in saved:
+            torch.testing.assert_close(weight, trained, atol=1e-7, rtol=0)
+        torch.testing.assert_close(continued, expected, atol=1e-6, rtol=0)
 
 
 def test_auto_trains_another_kind_of_model_as_int4_does(results):

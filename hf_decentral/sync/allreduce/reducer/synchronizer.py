@@ -37,7 +37,7 @@ from hf_decentral.sync.allreduce.reducer.targets import Target, find_target
 from hf_decentral.sync.replicas.backward import add_backward_listener, run_callbacks_at_end
 from hf_decentral.sync.replicas.parameters import get_params
 from hf_decentral.sync.replicas.step_listeners import add_step_listener, add_unscale_listener
-from hf_decentral.sync.replicas.steps import is_nested_step
+from hf_decentral.sync.replicas.steps import is_dummy_step, is_nested_step
 from hf_decentral.utils.log import warn_once
 
 
@@ -295,6 +295,8 @@ class GradientSynchronizer:
     def _check_step(self, optimizer: Optimizer) -> None:
         if self._is_in_backward:
             raise make_update_in_backward_error()
+        if not optimizer.state and is_dummy_step():
+            return  # Its gradients are zeros, and one worker may take it alone.
         if self._is_on_all_workers(optimizer):
             if self.average_local_gradients(is_for_step=True):
                 warn_once(

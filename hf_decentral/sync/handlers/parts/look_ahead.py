@@ -10,10 +10,12 @@ So it sees the real weights, and the step that follows does not look ahead. That
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from functools import partial
 from typing import Any, Protocol
-from weakref import WeakSet
+from weakref import WeakSet, ref
 
 import torch
 from torch import Tensor, nn
@@ -106,8 +108,24 @@ class LookAheadOffsets:
             looks_ahead = any(resolve_look_ahead_setting(name, config.look_ahead) for name in formats)
             if looks_ahead or (config.averaging == AUTO_FORMAT and trains_language_model(model)):
                 self._watched_models.add(model)
+                before_save = EagerModuleHook(partial(self._remove_offsets_before_save, ref(model)))
                 for module in _iterate_outer_modules(model):
+                    self._pass_hooks.append(module.register_state_dict_pre_hook(before_save))  # type: ignore[no-untyped-call]
                     self._pass_hooks.append(module.register_forward_pre_hook(hook))
+
+    def _remove_offsets_before_save(
+        self, model_ref: ref[nn.Module], _: nn.Module, prefix: str, keep_vars: bool
+    ) -> None:
+        """Give a ``state_dict()`` the real weights, though a pass has come after the last step."""
+        model = model_ref()
+        if model is None or prefix or keep_vars or threading.current_thread() is not threading.main_thread():
+            return
+        for optimizer in self._optimizers_with_offsets:
+            # ZeRO moves its weights collectively, and one process may save alone.
+            if not hasattr(optimizer, "edit_master_weights"):
+                look_ahead.shift_model_weights(
+                    optimizer, model, False, self.keeps_offsets_between_steps, self.weight_edit_context
+                )
 
     @contextmanager
     def mark_evaluation(self) -> Iterator[None]:
