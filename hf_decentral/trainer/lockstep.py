@@ -170,9 +170,13 @@ class SyncedCallbackHandler(CallbackHandler):
     def _search_for_weight_copies(self) -> None:
         """Search after the first step of gossip, in which a callback may create its moving average."""
         plugin = self._plugin
-        if plugin is None or plugin.elastic or plugin.axis is not None or not plugin.handler.replicas_differ:
+        if plugin is None or plugin.elastic or not plugin.handler.replicas_differ:
             return
-        if plugin.workers == 1 or not plugin.exchanges_parameters(self.model):
+        if (
+            plugin.workers == 1
+            or not plugin.backend.has_full_weights
+            or not plugin.exchanges_parameters(self.model)
+        ):
             return
         from hf_decentral.plugin.followers import WeightCopyTracker  # only gossip needs it
 

@@ -17,11 +17,11 @@ import json
 import os
 import threading
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Mapping
 from contextlib import suppress
 from functools import cache, partial
 from itertools import count
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 from weakref import WeakSet
 
 import numpy
@@ -35,26 +35,27 @@ from hf_decentral.rounds import Order
 from hf_decentral.sync.gossip.step import GossipStep
 from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
 from hf_decentral.sync.replicas.local_tensors import is_worker_local
-from hf_decentral.sync.replicas.parameters import get_params, get_trainable_params, is_dtensor, to_local
+from hf_decentral.sync.replicas.parameters import get_params, get_trainable_params, to_local
 from hf_decentral.sync.transport import interception
 from hf_decentral.sync.transport.processes import ProcessTransport, gather_from_all_processes
 
 _ADVICE = "use `method: compression`, under which all workers keep equal weights and gradients"
 _WATCHED_UPDATES = 3  # A warm-up's first steps may have the learning rate 0.
 _LOCAL_OPTIMIZERS = "torch.optim.", "hf_decentral."
-# Masks are looked for in two steps in a row. The period of that grows with the run, so that it costs nothing.
+# One step in a period looks for masks. The period grows with the run, so that few steps pay for it.
 _MIN_PERIOD = 8
 _MAX_PERIOD = 256
 _SAMPLED_ELEMENTS = 1 << 17  # of all parameters together
 _MIN_SAMPLED_ELEMENTS = 128  # of each
+_PLAIN_TYPES = Tensor, nn.Parameter
 _SAMPLED_DTYPES = torch.float64, torch.float32, torch.float16, torch.bfloat16, torch.uint8, torch.bool
 _WEIGHTS = "the weights"
 _GRADIENT = "the gradient"
-_BUFFER = "a buffer"
+_BUFFER = "the buffer"
 
 _serial = count()  # Checks are created collectively, so their numbers are equal on all workers.
 _checks: WeakSet[DecisionCheck] = WeakSet()
-_Place = tuple[str, str]  # what is masked, and the name of its parameter
+_Place = tuple[str, int, str]  # what is masked, the index of its parameter, and a buffer's name
 _Samples = dict[_Place, Tensor]
 
 
@@ -86,11 +87,12 @@ class DecisionCheck:
         self._steps = 0  # Unlike gossip's step, no loaded checkpoint sets this back.
         self._update_collectives: set[str] = set()
         self._thread = 0
-        self._watched: dict[str, Tensor] = {}
+        self._watched: dict[int, Tensor] = {}
         self._sample_size = 0
         self._before: _Samples = {}
         self._gradient_hooks: dict[Tensor, RemovableHandle] = {}
-        self._looks: list[_Look] = []
+        self._look: _Look | None = None
+        self._first_masks: dict[_Place, _Mask] | None = None
         self._looked_at_step = 0
         self._published: dict[_Place, _Mask] = {}
         self._prunings = Counter[str]()
@@ -107,12 +109,12 @@ class DecisionCheck:
         """Look at what the script has masked since the last step, if that is due."""
         if self._watched:
             self._end_look()
-        if len(self._looks) == 2:
-            self._compare_masks()
+        if self._look is not None:
+            self._evaluate_look(self._look)
 
     def before_update(self) -> None:
         """Watch whether the first updates of another library's optimizer communicate."""
-        if self._steps >= _WATCHED_UPDATES or self._gossip.is_step_without_update:
+        if self._steps >= _WATCHED_UPDATES:
             return
         if type(self._gossip.optimizer).__module__.startswith(_LOCAL_OPTIMIZERS):
             return
@@ -133,12 +135,12 @@ class DecisionCheck:
         """Count the step, and sample the weights if the next one looks for masks."""
         self._steps += 1
         period = min(max(_MIN_PERIOD, 1 << self._steps.bit_length() >> 3), _MAX_PERIOD)
-        place = self._steps % period
-        if place == 1 and len(self._looks) < 2:
-            self._looks = []
-            self._looked_at_step = self._steps
+        if self._look is not None:
+            return  # A GPU has not delivered it yet.
+        if self._first_masks is not None:
             self._begin_look()
-        elif self._steps == self._looked_at_step + 1 and self._looks:
+        elif self._steps % period == 1:
+            self._looked_at_step = self._steps
             self._begin_look()
 
     def remove(self) -> None:
@@ -198,22 +200,26 @@ class DecisionCheck:
         """Sample the weights that a step has left, and the gradients as autograd will compute them."""
         gossip = self._gossip
         self._remove_gradient_hooks()
-        params = [p for p in get_trainable_params(gossip.optimizer) if _can_sample(p)]
-        if not params or not gossip.slices.are_views:
+        if not gossip.slices.are_views:
             return
-        self._watched = {
-            gossip.describe_parameter(p): p for p in params if p.device == params[0].device and p.is_leaf
-        }
-        self._sample_size = max(_MIN_SAMPLED_ELEMENTS, _SAMPLED_ELEMENTS // len(params))
+        self._watched = _select_plain_tensors(dict(enumerate(get_trainable_params(gossip.optimizer))))
+        self._sample_size = max(_MIN_SAMPLED_ELEMENTS, _SAMPLED_ELEMENTS // max(1, len(self._watched)))
         self._before = {}
         if gossip.plan.order is not Order.CTA:  # which writes the weights between the steps itself
-            self._before = _copy({(_WEIGHTS, name): self._sample(p) for name, p in self._watched.items()})
-        for name, p in self._watched.items():
-            self._gradient_hooks[p] = _register_first_hook(p, partial(self._record_gradient, name))
+            self._before = _copy(self._sample({(_WEIGHTS, k, ""): p for k, p in self._watched.items()}))
+        for index, p in self._watched.items():
+            if type(p) is not nn.Parameter:
+                continue  # The gradient of a shard does not come from autograd.
+            self._gradient_hooks[p] = p.register_hook(partial(self._record_gradient, index))  # type: ignore[no-untyped-call]
+            # The script's hooks may mask the gradient, so they come later. Autograd ignores move_to_end().
+            hooks: Any = p._backward_hooks
+            for key in list(hooks)[:-1]:
+                hooks[key] = hooks.pop(key)
 
-    def _record_gradient(self, name: str, gradient: Tensor | None) -> None:
-        if not torch.compiler.is_compiling() and gradient is not None and _can_sample(gradient):
-            self._before[_GRADIENT, name] = self._sample(gradient).clone()
+    def _record_gradient(self, index: int, gradient: Tensor | None) -> None:
+        if not torch.compiler.is_compiling() and type(gradient) is Tensor and not gradient.is_sparse:
+            stride = (gradient.numel() // self._sample_size) | 1
+            self._before[_GRADIENT, index, ""] = gradient.detach().reshape(-1)[::stride].clone()
 
     def _remove_gradient_hooks(self) -> None:
         while self._gradient_hooks:
@@ -225,68 +231,81 @@ class DecisionCheck:
     def _end_look(self) -> None:
         """Sample the same elements again, and the buffers that may be masks. No GPU is waited for."""
         self._remove_gradient_hooks()
-        after = {}
-        for kind, name in self._before:
-            tensor = self._watched[name] if kind == _WEIGHTS else self._watched[name].grad
-            if tensor is not None and _can_sample(tensor):
-                after[kind, name] = self._sample(tensor)
-        names = {id(p): name for name, p in self._watched.items()}
+        tensors: dict[_Place, Tensor | None] = {}
+        for kind, index, _ in self._before:
+            p = self._watched[index]
+            tensors[kind, index, ""] = p if kind == _WEIGHTS else p.grad
+        indices = {id(p): index for index, p in self._watched.items()}
         modules = () if self._model is None else self._model.modules()
         for module in modules:
-            for buffer_name, buffer in module._buffers.items():
-                p = _find_parameter_of_shape(module, buffer)
-                if id(p) in names and buffer is not None:
-                    after[_BUFFER, f"{names[id(p)]}, {buffer_name!r},"] = self._sample(buffer)
+            for name, buffer in module._buffers.items():
+                for own in module._parameters.values():
+                    is_alike = buffer is not None and own is not None and own.shape == buffer.shape
+                    if is_alike and id(own) in indices and not is_worker_local(cast(Tensor, buffer)):
+                        tensors[_BUFFER, indices[id(own)], name] = buffer
 
-        before = _copy(self._before, "cpu")
+        after = self._sample(_select_plain_tensors(tensors))
+        before = {place: self._before[place] for place in after if place[0] != _BUFFER}
+        device = next(iter(after.values())).device if after else torch.device("cpu")
+        before = _copy(before, "cpu")
         after = _copy(after, "cpu")
-        device = next(iter(self._watched.values())).device
         copied = torch.cuda.current_stream(device).record_event() if device.type == "cuda" else None
-        self._looks.append(_Look(before, after, copied))
+        self._look = _Look(before, after, copied)
         self._before = {}
         self._watched = {}
 
-    def _sample(self, tensor: Tensor) -> Tensor:
-        return to_local(tensor).detach().reshape(-1)[:: self._find_stride(tensor)]
+    def _sample(self, tensors: dict[_Place, Tensor]) -> _Samples:
+        samples = {}
+        for place, tensor in tensors.items():
+            local = tensor if type(tensor) in _PLAIN_TYPES else to_local(tensor)
+            stride = (local.numel() // self._sample_size) | 1  # An even one would miss most columns.
+            samples[place] = local.detach().reshape(-1)[::stride]
+        return samples
 
-    def _find_stride(self, tensor: Tensor) -> int:
-        return (to_local(tensor).numel() // self._sample_size) | 1  # An even one would miss most columns.
-
-    def _compare_masks(self) -> None:
-        """Raise if this worker's masks contradict those of the first worker that has published any."""
-        copied = self._looks[-1].copied
-        if copied is not None and not copied.query():  # type: ignore[no-untyped-call]
+    def _evaluate_look(self, look: _Look) -> None:
+        """Ask for a second look if the first has found a mask, and compare what both have found."""
+        if look.copied is not None and not look.copied.query():  # type: ignore[no-untyped-call]
             return
-        masks = _find_lasting_masks(*map(_find_masks, self._looks))
-        self._looks = []
-        if masks == self._published:
+        self._look = None
+        first_masks = self._first_masks
+        self._first_masks = None
+        if first_masks is not None:
+            self._compare_masks(_find_lasting_masks(first_masks, _find_masks(look)))
+        elif _may_have_masks(look):
+            self._first_masks = _find_masks(look)
+
+    def _compare_masks(self, masks: dict[_Place, _Mask]) -> None:
+        """Raise if this worker's masks contradict those of the first worker that has published any."""
+        if not masks or masks == self._published:
             return
         self._published = masks
-        if not any(mask.zeroed for mask in masks.values()):
-            return
-
+        params = get_trainable_params(self._gossip.optimizer)
         if self._gossip.plan.method.stream is not None:
-            self._check_stream_keeps(masks)
+            self._check_stream_keeps(masks, params)
         rows = [(*place, f"{mask.zeroed:x}", f"{mask.kept:x}") for place, mask in masks.items()]
         worker, first_rows = self._publish(f"masks/{self._looked_at_step}", rows)
-        for kind, name, zeroed, kept in first_rows:
-            own = masks.get((kind, name), _Mask(0, 0))
+        for kind, index, buffer, zeroed, kept in first_rows:
+            own = masks.get((kind, index, buffer), _Mask(0, 0))
             if own.zeroed & int(kept, 16) or own.kept & int(zeroed, 16):
-                raise self._make_mask_error(f"{kind} of {name}", worker)
+                subject = f"{kind} {buffer!r}" if buffer else kind
+                raise self._make_mask_error(
+                    f"{subject} of {self._gossip.describe_parameter(params[index])}", worker
+                )
 
-    def _check_stream_keeps(self, masks: dict[_Place, _Mask]) -> None:
+    def _check_stream_keeps(self, masks: dict[_Place, _Mask], params: list[Tensor]) -> None:
         """Raise if a gradient's mask holds weights that the stream would move.
 
         Its signs have no zero, so it keeps only whole rows, and weights that are zero.
         """
-        for p in get_trainable_params(self._gossip.optimizer):
-            name = self._gossip.describe_parameter(p)
-            mask = masks.get((_GRADIENT, name))
+        for index, p in enumerate(params):
+            place = _GRADIENT, index, ""
+            mask = masks.get(place)
             if mask is None or not mask.zeroed or p.grad is None or p.dim() < 2:
                 continue
             gradient = to_local(p.grad).flatten(1)
             would_move = gradient.ne(0).any(1, keepdim=True) & to_local(p).flatten(1).ne(0) & gradient.eq(0)
-            if mask.zeroed & _to_bits(self._sample(would_move).cpu()):
+            if mask.zeroed & _to_bits(self._sample({place: would_move})[place].cpu()):
+                name = self._gossip.describe_parameter(p)
                 raise ParameterError(
                     f"the script masks single elements of the gradient of {name}",
                     "streamed gossip would still move those weights, unless they are zero",
@@ -323,29 +342,18 @@ class DecisionCheck:
         )
 
 
-def _can_sample(tensor: Tensor) -> bool:
-    is_dense = (type(tensor) in (Tensor, nn.Parameter) or is_dtensor(tensor)) and not tensor.is_sparse
-    return is_dense and tensor.dtype in _SAMPLED_DTYPES and (tensor.is_cpu or tensor.is_cuda)
-
-
-def _find_parameter_of_shape(module: nn.Module, buffer: Tensor | None) -> Tensor | None:
-    """Return the parameter of a module that a buffer may mask."""
-    if buffer is None or not _can_sample(buffer) or is_worker_local(buffer):
-        return None
-    for p in module._parameters.values():
-        if p is not None and _can_sample(p) and (p.shape, p.device) == (buffer.shape, buffer.device):
-            return p
-    return None
-
-
-def _register_first_hook(p: Tensor, hook: Callable[[Tensor], None]) -> RemovableHandle:
-    """Register a hook that sees a gradient before the script's hooks, which may mask it."""
-    handle: RemovableHandle = p.register_hook(hook)  # type: ignore[no-untyped-call]
-    hooks: Any = p._backward_hooks
-    # Autograd follows the order of insertion, which move_to_end() does not change.
-    for key in list(hooks)[:-1]:
-        hooks[key] = hooks.pop(key)
-    return handle
+def _select_plain_tensors[Key](tensors: Mapping[Key, Tensor | None]) -> dict[Key, Tensor]:
+    """Return those of the tensors whose samples can be joined: dense ones, on the first one's device."""
+    selected = {}
+    device = None
+    for key, x in tensors.items():
+        if x is None or not (type(x) in _PLAIN_TYPES or type(to_local(x.detach())) is Tensor):
+            continue
+        if x.dtype in _SAMPLED_DTYPES and not x.is_sparse and (x.is_cpu or x.is_cuda):
+            device = device or x.device
+            if x.device == device:
+                selected[key] = x
+    return selected
 
 
 def _copy(samples: _Samples, device: str | None = None) -> _Samples:
@@ -353,12 +361,24 @@ def _copy(samples: _Samples, device: str | None = None) -> _Samples:
     if not samples:
         return {}
     joined = torch.cat(list(samples.values()))
-    parts = joined.to(device, non_blocking=True).split([len(sample) for sample in samples.values()])
+    parts = torch.split(joined.to(device, non_blocking=True), [x.numel() for x in samples.values()])
     return dict(zip(samples, parts, strict=True))
 
 
 def _to_bits(flags: Tensor) -> int:
     return int.from_bytes(numpy.packbits(flags.numpy()).tobytes())
+
+
+def _may_have_masks(look: _Look) -> bool:
+    """Return whether a look deserves :func:`_find_masks`, which takes much longer."""
+    for place, after in look.after.items():
+        if place[0] == _BUFFER and after.eq(0).any() and after.eq(1).any():
+            return True
+    if not look.before:
+        return False
+    before = torch.cat(list(look.before.values()))
+    after = torch.cat([look.after[place] for place in look.before])
+    return len(before) == len(after) and bool((before.ne(0) & after.eq(0)).any())
 
 
 def _find_masks(look: _Look) -> dict[_Place, _Mask]:
@@ -398,7 +418,7 @@ def _find_lasting_masks(first: dict[_Place, _Mask], second: dict[_Place, _Mask])
             masks[place] = _Mask(old.zeroed & new.zeroed, old.kept & new.kept)
             if place[0] != _WEIGHTS and (old.zeroed & new.kept or old.kept & new.zeroed):
                 noisy.add(place[0])
-    masked_kinds = {kind for (kind, _), mask in masks.items() if mask.zeroed} - noisy
+    masked_kinds = {place[0] for place, mask in masks.items() if mask.zeroed} - noisy
     return {place: mask for place, mask in masks.items() if place[0] in masked_kinds}
 
 
