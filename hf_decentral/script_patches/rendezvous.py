@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import math
+import os
 import time
 import weakref
 from collections import Counter
@@ -13,6 +15,7 @@ from typing import Any
 
 import torch.distributed as dist
 from accelerate import Accelerator
+from torch._C._distributed_c10d import Store
 from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
 
@@ -20,8 +23,11 @@ from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.handlers.skipped_steps import skipped_steps
 from hf_decentral.sync.replicas.call_site import identify_call_site
+from hf_decentral.sync.transport.interception import observers
 from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install_wrappers, wraps_method
+
+_detectors: weakref.WeakSet[AllRanksCallDetector] = weakref.WeakSet()
 
 
 class AllRanksCallDetector:
@@ -57,6 +63,11 @@ class AllRanksCallDetector:
         install_wrappers(accelerator, partial(self._record_and_run_backward, accelerator))
         if isinstance(handler, AllReduceHandler):
             handler.on_forward = self._record_forward_or_backward
+        _detectors.add(self)
+        if _record_barrier not in observers:
+            observers.append(_record_barrier)
+        if self._is_last:
+            weakref.finalize(self, _publish_end, self._store, f"{self._name}/position", os.getpid())
 
     @wraps_method(AcceleratorLayer.CALL_TRACKING, "gather", "reduce", "wait_for_everyone", "end_training")
     def _record_and_run_collective(self, method: Method, *args: Any, **kwargs: Any) -> Any:
@@ -157,3 +168,17 @@ class AllRanksCallDetector:
         """Return whether another process is known to have gone past the call."""
         key = f"{self._name}/position"
         return self._store.check([key]) and json.loads(self._store.get(key)) > self._position
+
+
+def _record_barrier(name: str, group: dist.ProcessGroup) -> None:
+    """Count torch's own barriers too. Under ``join()``, the workers differ in its other collectives."""
+    if name == "barrier" and group is dist.group.WORLD:
+        for detector in _detectors:
+            detector.record_collective(may_wait=False)
+
+
+def _publish_end(store: Store, key: str, pid: int) -> None:
+    """Tell the others that this process has ended, or dropped its Accelerator, and so joins no call."""
+    if os.getpid() == pid:  # a forked child shares the store's socket
+        with suppress(RuntimeError):
+            store.set(key, json.dumps([math.inf, 0]))

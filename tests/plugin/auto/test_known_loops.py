@@ -3,6 +3,7 @@
 import math
 import shutil
 import time
+import weakref
 from functools import wraps
 from pathlib import Path
 from unittest.mock import patch
@@ -138,6 +139,31 @@ def test_a_loop_keeps_equal_workers_and_is_told_of_gossip(tmp_path):
     torch.testing.assert_close(first, second, rtol=0, atol=0)
     assert line.startswith("hf-decentral: `decentral_method: gossip` could reach the same loss about ")
     assert line.endswith("since the script's own training loop may rely on equal weights on all machines.")
+
+
+def save_alone(rank, folder):
+    """Return whether the first worker saw the other one skip each save, and so did not wait it out."""
+    is_skipped = []
+    for ending in ("barrier", "exit"):
+        accelerator = loops.accelerator()
+        with patch("weakref.finalize", wraps=weakref.finalize) as finalize:
+            plugin = UnmodifiedScriptPlugin(method="auto", hosts="1,1").attach(accelerator)
+        accelerator.prepare(nn.Linear(4, 4))
+        if accelerator.is_main_process:
+            accelerator.save_state(folder)
+            is_skipped.append(plugin._rendezvous._is_call_skipped())
+        if ending == "barrier":
+            torch.distributed.barrier()
+        else:  # a forked worker runs no handlers at its exit
+            for owner, function, *args in (call.args for call in finalize.call_args_list):
+                if owner is plugin._rendezvous:
+                    function(*args)
+    return is_skipped
+
+
+@pytest.mark.processes
+def test_a_lone_save_does_not_wait_for_a_worker_that_is_in_a_barrier_or_has_ended(tmp_path):
+    assert run(2, save_alone, str(tmp_path))[0] == [True, True]
 
 
 @pytest.mark.processes
