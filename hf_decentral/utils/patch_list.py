@@ -166,8 +166,8 @@ PATCHES = {
     ],
     "transformers.trainer:CallbackHandler": [
         Patch("trainer.search", "on_train_end", "all ranks prune a trial"),
-        Patch("trainer.lockstep", "call_event", "all ranks follow a callback's decision"),
-        Patch("trainer", "on_epoch_begin on_step_begin on_pre_optimizer_step on_step_end", _PLUGINS),
+        Patch("trainer", "call_event", "all ranks follow a callback's decision"),
+        Patch("trainer.trl.metrics", "on_pre_optimizer_step", _LATENCY),
     ],
     "transformers.utils": [
         Patch("script_patches.single_gpu.services", "PushToHubMixin.push_to_hub", _SCRIPTS)

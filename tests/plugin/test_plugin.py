@@ -504,4 +504,7 @@ def test_changed_settings_are_logged_once(caplog: pytest.LogCaptureFixture) -> N
         plugin = DecentralizedPlugin(topology="ring", accum=2, order="awc").attach(accelerator())
         plugin.accelerator.prepare(model())
         plugin.accelerator.prepare(model())
-    assert caplog.messages.count("hf-decentral: 1 worker trains alone.\n  Settings: accum=2.") == 1
+    assert (
+        caplog.messages.count("hf-decentral: 1 worker trains alone.\n  Device: CPU.\n  Settings: accum=2.")
+        == 1
+    )

@@ -217,6 +217,5 @@ def _observe_barriers() -> None:
             barriers.read()
 
     # Only barriers are intercepted, or each message of a step would pay for it.
-    with temporarily_set_attributes(interception, _METHOD_PREFIXES=("barrier", "monitored_barrier")):
-        interception.wrap_process_group_methods.__wrapped__()
+    interception.wrap_process_group_methods(("barrier", "monitored_barrier"))
     interception.waiting_observers.append(observe)

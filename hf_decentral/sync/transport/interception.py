@@ -79,8 +79,8 @@ def _notify_gather_observers(group: dist.ProcessGroup, call: partial[Any]) -> No
 
 
 @cache
-def wrap_process_group_methods() -> None:
-    """Pass the collectives of all groups through :func:`intercept`."""
+def wrap_process_group_methods(prefixes: tuple[str, ...] = _METHOD_PREFIXES) -> None:
+    """Pass the collectives of all groups, or those with these names, through :func:`intercept`."""
 
     def wrap(name: str, method: Callable[..., object]) -> Callable[..., object]:
         @wraps(method)
@@ -92,6 +92,6 @@ def wrap_process_group_methods() -> None:
 
     for owner in (dist.ProcessGroup, StagedGroup):
         for name in list(vars(owner)):
-            is_collective = name.lstrip("_").startswith(_METHOD_PREFIXES) and not name.startswith("__")
+            is_collective = name.lstrip("_").startswith(prefixes) and not name.startswith("__")
             if is_collective and hasattr(dist.ProcessGroup, name):
                 setattr(owner, name, wrap(name, getattr(owner, name)))

@@ -58,13 +58,19 @@ class ResumedStep:
         self._ignore_keys = ignore_keys_for_eval
         self.has_ended_training = False
         callbacks = self._trainer.callback_handler
-        begin = partial(self._begin_epoch, callbacks.on_epoch_begin)
-        with self._training, temporarily_set_attributes(callbacks, on_epoch_begin=begin):
+        follow = partial(self._finish_before_epoch, callbacks.call_event)
+        with self._training, temporarily_set_attributes(callbacks, call_event=follow):
             yield
 
-    def _begin_epoch(self, on_epoch_begin: Callable[..., Any], args: Any, state: Any, control: Any) -> Any:
-        self.finish()
-        return self._trainer.control if self.has_ended_training else on_epoch_begin(args, state, control)
+    def _finish_before_epoch(
+        self, call_event: Callable[..., Any], event: str, *args: Any, **kwargs: Any
+    ) -> Any:
+        if event == "on_epoch_begin":
+            self.finish()
+            if self.has_ended_training:
+                return self._trainer.control
+            self._trainer.control.should_epoch_stop = False  # that was meant for the finished step's epoch
+        return call_event(event, *args, **kwargs)
 
     def finish(self) -> None:
         """Do what was due at the checkpoint, unless that is done. Collective."""

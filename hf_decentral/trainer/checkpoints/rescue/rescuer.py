@@ -141,9 +141,7 @@ class LastStepRescuer:
             self._report(has_ended=False)
             if self._status.is_ready:
                 for owner, name, wrapper in (
-                    (trainer.callback_handler, "on_pre_optimizer_step", self._begin_update),
-                    (trainer.callback_handler, "on_step_end", self._end_update),
-                    (trainer.callback_handler, "on_step_begin", self._begin_step),
+                    (trainer.callback_handler, "call_event", self._follow_event),
                     (trainer, "_evaluate", self._evaluate),
                     (trainer, "_load_best_model", self._load_best_model),
                 ):
@@ -178,24 +176,31 @@ class LastStepRescuer:
             if self._status.is_ready:
                 self._report(is_ready=False, problem=reason)
 
-    def _begin_update(self, on_pre_optimizer_step: Method, *args: Any, **kwargs: Any) -> Any:
-        control = on_pre_optimizer_step(*args, **kwargs)
-        if not self._status.is_ready:
-            return control
+    def _follow_event(self, call_event: Method, event: str, *args: Any, **kwargs: Any) -> Any:
+        if event == "on_step_begin":
+            self._begin_step()
+        elif event == "on_step_end":
+            self._end_update()
+        control = call_event(event, *args, **kwargs)
+        if event == "on_pre_optimizer_step" and self._status.is_ready:
+            self._begin_update()
+        return control
+
+    def _begin_update(self) -> None:
         if self._device.type == "cuda":  # NCCL returns before the gradients have arrived
             torch.cuda.current_stream(self._device).synchronize()
         with self._lock:
             self._is_updating = True
-        return control
 
-    def _end_update(self, on_step_end: Method, args: Any, state: Any, control: Any) -> Any:
-        if obstacle := _find_gossip_obstacle(self._trainer.plugin):  # the choice of the topology auto
+    def _end_update(self) -> None:
+        trainer = self._trainer
+        if obstacle := _find_gossip_obstacle(trainer.plugin):  # the choice of the topology auto
             self._stop_watching(obstacle)
             self._is_updating = False
-            return on_step_end(args, state, control)
+            return
         with self._lock:
             # A callback may wait for the lost worker before the schedule has reached the control.
-            self.mark(DefaultFlowCallback().on_step_end(args, state, TrainerControl()))
+            self.mark(DefaultFlowCallback().on_step_end(trainer.args, trainer.state, TrainerControl()))
             self._sample_weights()
             if self._is_sharded:  # during a pass, the model holds gathered weights in their place
                 self._shards = fsdp_shards.list_weights(self._trainer)
@@ -207,15 +212,13 @@ class LastStepRescuer:
             self._has_unsaved_step = True
             self._stepped_at = time.monotonic()
             self._lock.notify()
-        return on_step_end(args, state, control)
 
-    def _begin_step(self, on_step_begin: Method, *args: Any, **kwargs: Any) -> Any:
+    def _begin_step(self) -> None:
         self._unsaved_since = self._unsaved_since or time.monotonic()
         if self._has_own_callbacks:  # training continues with what they have changed, as by pruning
             for handle in self._trainer.plugin.handles:
                 handle.restore_local_weights()
             self._sample_weights()
-        return on_step_begin(*args, **kwargs)
 
     def _sample_weights(self) -> None:
         with self._lock:
