@@ -44,11 +44,15 @@ class GpuIndexPatches(TorchFunctionMode):
         """Leave the operations of a ``train()``'s later steps alone, since looking at each takes time."""
         from transformers import TrainerCallback
 
+        class EndStep(TrainerCallback):
+            on_step_end = self._end_step
+
+        class BeginStep(TrainerCallback):
+            on_step_begin = self._begin_step
+
         # The script's callbacks come between these two, and so outside the step.
-        first = TrainerCallback()
-        last = TrainerCallback()
-        vars(first)["on_step_end"] = self._end_step
-        vars(last)["on_step_begin"] = self._begin_step
+        first = EndStep()
+        last = BeginStep()
         handler = trainer.callback_handler
         handler.callbacks = [first, *handler.callbacks, last]
         self._steps = 0
