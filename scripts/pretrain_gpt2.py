@@ -76,7 +76,7 @@ class Settings(PretrainingFlags):
     weight_decay: float = option("Decay of matrices only, as in AdamW.", 0.1)
     beta1: float = option("First beta of Adam.", 0.9)
     beta2: float = option("Second beta of Adam.", 0.98)
-    clip: float = option("Largest norm of a worker's gradient; 0: unlimited.", 1.0)
+    clip: float = option("Clip gradients at this norm; 0: no clipping.", 1.0)
     embedding_scale: float | None = option("Multiplies --lr for the embeddings; try the worker count.")
     step_scale: float | None = option("Multiplies AccumAdam's steps, but not its weight decay; default: 1.")
     fused: bool = option("Under All-Reduce, use the fused kernel of adam or adamw.", True)

@@ -75,7 +75,7 @@ def _compute_own_loss(trainer: PluginTrainer, original: Method, /, *args: Any, *
         finite_loss = loss.nan_to_num(0.0, 0.0, 0.0)
         weight = finite_loss == loss
         loss = finite_loss
-    if factor.label_share is not None and not factor.ignores_count:
+    if factor.label_share is not None and factor.uses_count:
         weight = weight * factor.label_share
     trainer._worker_metrics.record_loss_weight(weight)
     return loss
@@ -162,7 +162,10 @@ def watch_loss_factor(trainer: PluginTrainer) -> None:
     may_switch = plugin.method_switch is not None
     model = trainer.accelerator.unwrap_model(trainer.model, keep_torch_compile=False)
     if may_switch or plugin.handler.replicas_differ:
-        call_if_count_is_ignored(model, trainer.model_wrapped, trainer._loss_factor.note_ignored_count)
+        factor = trainer._loss_factor
+        call_if_count_is_ignored(
+            model, trainer.model_wrapped, factor.note_ignored_count, factor.note_used_count
+        )
     if type(trainer).compute_loss is not Trainer.compute_loss:
         return
 

@@ -181,7 +181,8 @@ def _list_differences_from_ddp(trainer: PluginTrainer) -> list[str]:
     if trainer.args.max_grad_norm:
         notes.append("--max_grad_norm clips by each worker's recent norms")
     if trainer.model_accepts_loss_kwargs or trainer.compute_loss_func:
-        notes.append("losses are divided by each worker's recent token counts")
+        counts = "recent" if trainer.args.average_tokens_across_devices else "own"
+        notes.append(f"losses are divided by each worker's {counts} token counts")
     return notes
 
 

@@ -11,6 +11,7 @@ if TYPE_CHECKING:
     from torch import nn
 
 wants_shards: ContextVar[bool] = ContextVar("wants_shards", default=False)
+wants_local_weights: ContextVar[bool] = ContextVar("wants_local_weights", default=False)  # not gossip's mean
 
 
 @contextmanager

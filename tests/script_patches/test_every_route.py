@@ -175,6 +175,13 @@ def check_a_barrier_gives_a_plain_script_the_mean(folder):
         if dist.get_rank() == 0:
             torch.testing.assert_close(flatten(model.state_dict().values()), mean)
         gossip(optimizer).remove()
+    model, optimizer, own = train_plainly(())
+    with use_local_weights():
+        dist.barrier()
+        assert torch.equal(flatten(model.state_dict().values()), own)
+    dist.barrier()
+    torch.testing.assert_close(flatten(model.parameters()), sum(gather(own)) / 2)
+    gossip(optimizer).remove()
     for barrier_steps, options in ((range(7), {}), ((6,), {"mean_at_barriers": False})):
         model, optimizer, own = train_plainly(barrier_steps, **options)
         assert torch.equal(flatten(model.parameters()), own)

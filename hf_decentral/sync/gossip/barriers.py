@@ -28,6 +28,7 @@ from hf_decentral.sync.replicas.steps import is_inside_step
 from hf_decentral.sync.transport import ProcessTransport, interception
 from hf_decentral.sync.transport.processes import get_comm_device
 from hf_decentral.utils.patching import temporarily_set_attributes
+from hf_decentral.utils.shard_reads import wants_local_weights
 
 
 def _is_main_thread() -> bool:
@@ -164,7 +165,7 @@ class _Barriers:
             if handle is None or model is None or handle not in alive or handle.lost:
                 own.append(-2)
             else:
-                own.append(-1 if handle.is_suspended else handle.step)
+                own.append(-1 if handle.is_suspended or wants_local_weights.get() else handle.step)
         bounds = torch.tensor([own, [-step for step in own]], device=self.device)
         with interception.leave_collectives_to_torch():
             dist.all_reduce(bounds, dist.ReduceOp.MAX)

@@ -219,7 +219,11 @@ class DecisionCheck:
     def _record_gradient(self, index: int, gradient: Tensor | None) -> None:
         if not torch.compiler.is_compiling() and type(gradient) is Tensor and not gradient.is_sparse:
             stride = (gradient.numel() // self._sample_size) | 1
-            self._before[_GRADIENT, index, ""] = gradient.detach().reshape(-1)[::stride].clone()
+            sample = gradient.detach().reshape(-1)[::stride].clone()
+            accumulated = self._watched[index].grad
+            if accumulated is not None and not accumulated.is_sparse:  # micro-batches may cancel each other
+                sample += accumulated.detach().reshape(-1)[::stride]
+            self._before[_GRADIENT, index, ""] = sample
 
     def _remove_gradient_hooks(self) -> None:
         while self._gradient_hooks:
@@ -396,8 +400,8 @@ def _find_masks(look: _Look) -> dict[_Place, _Mask]:
         if len(before) != len(after) or (place[0] == _GRADIENT and not kept):
             continue
         zeroed = _to_bits(before != 0) & ~kept
-        # A clamp at zero is no decision, since the mean of such weights is not negative either.
-        if zeroed and zeroed & _to_bits(before < 0) and kept and not (after < 0).any():
+        # A clamp zeroes only one sign. It is no decision, since the workers' mean keeps that bound too.
+        if not (zeroed & _to_bits(before < 0) and zeroed & _to_bits(before > 0)):
             zeroed = 0
         masks[place] = _Mask(zeroed, kept)
     return masks

@@ -129,6 +129,21 @@ def clamp(net, step):
     net.layer.weight.data.clamp_(min=0)
 
 
+def clamp_columns(net, step):
+    net.layer.weight.data[:, :3].clamp_(max=0)
+
+
+def cancel_gradients(net, step):
+    """Add a micro-batch that cancels other elements on each worker, as those of an L1 loss can."""
+    bias = net.norm.bias
+    slopes = torch.ones(16)
+    slopes[dist.get_rank() :: 2] = -1
+    bias.grad = None
+    signs = torch.tensor([1.0, 1.0, -1.0, -1.0] * 4)
+    (bias @ signs).backward()
+    (bias @ (signs * slopes)).backward()
+
+
 def skip_on_one_worker(net, step):
     mask_equally(net, step)
     if dist.get_rank():
@@ -164,6 +179,8 @@ TRAINS = {
     "equal masks": {"before": mask_equally, "after": mask_weights_equally},
     "random masks": {"before": mask_at_random},
     "clamped": {"after": clamp},
+    "clamped in part": {"after": clamp_columns},
+    "cancelled": {"before": cancel_gradients},
     "skipped": {"before": skip_on_one_worker},
     "streamed rows": {"before": mask_rows, **STREAM},
     "streamed zeros": {"before": mask_equally, "after": mask_weights_equally, **STREAM},

@@ -28,6 +28,11 @@ class Coin(torch.nn.Module):
         return {"loss": losses.sum() / num_items_in_batch if self.divides_by_count else losses.mean()}
 
 
+class ScaledCoin(Coin):
+    def forward(self, labels, **kwargs):
+        return {"loss": super().forward(labels, **kwargs)["loss"] * 2 / 2}
+
+
 class DividingTrainer(DecentralizedTrainer):
     """Divides by the count, and does not multiply by the processes."""
 
@@ -65,6 +70,7 @@ def run_cases(rank, folder):
         "stock loss": train(folder, Coin(0.0)),
         "unfiltered": train(folder, Coin(0.0), logging_nan_inf_filter=False),
         "ignored count": train(folder, Coin(0.0, divides_by_count=False)),
+        "scaled mean": train(folder, ScaledCoin(0.0, divides_by_count=False)),
         "no label": train(folder, Coin(0.0), texts=([-100.0] * 15, LONG)),
         "calling": train(folder, Coin(0.0), CallingTrainer, [LONG]),
         "dividing": train(folder, Coin(0.0), DividingTrainer, [LONG]),
@@ -85,7 +91,9 @@ def test_a_long_sample_counts_for_its_labels_and_a_resume_is_exact(results):
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("case", ["stock loss", "unfiltered", "ignored count", "no label", "calling"])
+@pytest.mark.parametrize(
+    "case", ["stock loss", "unfiltered", "ignored count", "scaled mean", "no label", "calling"]
+)
 def test_the_log_has_the_mean_loss_of_the_labels(results, case):
     assert results[case] == pytest.approx([1.0, 1.0], abs=1e-3)
 

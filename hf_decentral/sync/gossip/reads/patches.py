@@ -18,7 +18,7 @@ import torch
 from torch import nn
 
 from hf_decentral.sync.replicas.deferred import weight_views
-from hf_decentral.utils.shard_reads import wants_shards
+from hf_decentral.utils.shard_reads import wants_local_weights, wants_shards
 
 
 class _Watcher(Protocol):
@@ -49,6 +49,7 @@ def use_local_weights() -> Iterator[None]:
     a moving average from ``state_dict()``, in every step. Without gossip it does nothing.
     """
     with ExitStack() as stack:
+        stack.callback(wants_local_weights.reset, wants_local_weights.set(True))
         for model in list(_watched):
             stack.enter_context(model.use_local_weights())
         yield
