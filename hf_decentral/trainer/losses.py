@@ -47,7 +47,8 @@ def _estimate_token_count(trainer: PluginTrainer, original: Method, /, *args: An
     loss_methods = type(trainer).compute_loss, type(trainer).training_step
     handle = next(filter(shares_estimates, plugin.handles), None)
     if handle is not None and batches:
-        mean_count = handle.recent_steps.estimate_label_count(count, len(batches))
+        samples = len(batches) * trainer._train_batch_size
+        mean_count = handle.recent_steps.estimate_label_count(count, samples)
         if all(is_defined_in(method, (*STOCK, "trl.")) for method in loss_methods):
             factor.label_share = count / mean_count
         count = mean_count

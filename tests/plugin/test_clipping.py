@@ -88,7 +88,7 @@ def test_a_state_of_an_earlier_release_keeps_its_rule_and_its_norm():
     recent.load_state_dict(upgrade_gossip_state({"step": 5, "mean_square_norm": 7.0}))
     assert recent.is_used
     assert float(recent.estimate_shared_norm(torch.tensor(1.0), workers=2)) == 2.0
-    assert float(recent.estimate_label_count(torch.tensor(6), batches=2)) == 6.0
+    assert float(recent.estimate_label_count(torch.tensor(6), samples=2)) == 6.0
 
 
 class Coin(torch.nn.Module):

@@ -47,13 +47,13 @@ class RecentSteps:
         self.means[_NORM + part] = torch.where(square.isfinite(), after, before)
         return ((square + (workers - 1) * others) / workers).sqrt()
 
-    def estimate_label_count(self, count: Tensor, batches: int) -> Tensor:
-        """Add the label count of a step's micro-batches, and return the mean count of so many."""
-        per_batch = count.float() / batches
-        before = self.means.get(_LABELS, per_batch).to(count.device)
+    def estimate_label_count(self, count: Tensor, samples: int) -> Tensor:
+        """Add the label count of a step's samples, and return the mean count of so many."""
+        per_sample = count.float() / samples  # a resumed run may have another batch size
+        before = self.means.get(_LABELS, per_sample).to(count.device)
         self._counted_steps += 1
-        self.means[_LABELS] = before.lerp(per_batch, 1 / min(self._counted_steps, _LABEL_WINDOW))
-        return (self.means[_LABELS] * batches).clamp(min=1)  # the first batch may have no label
+        self.means[_LABELS] = before.lerp(per_sample, 1 / min(self._counted_steps, _LABEL_WINDOW))
+        return (self.means[_LABELS] * samples).clamp(min=1)  # the first batch may have no label
 
     def state_dict(self) -> dict[str, Any]:
         """Return the entries of gossip's state that an exact resume needs."""
