@@ -42,7 +42,14 @@ def spy_on(owner, name):
 def watch_gossip():
     """Yield a function that counts the messages for which nothing has waited yet."""
     with spy_on(ProcessTransport, "start") as sends, spy_on(ProcessTransport, "_wait_for_work") as waits:
-        yield lambda: sends.call_count - waits.call_count
+
+        def connect(*args, original=ProcessTransport.connect_neighbours, **kwargs):
+            original(*args, **kwargs)
+            sends.reset_mock()  # those messages have arrived, and not all came from start()
+            waits.reset_mock()
+
+        with patch.object(ProcessTransport, "connect_neighbours", connect):
+            yield lambda: sends.call_count - waits.call_count
 
 
 @contextmanager

@@ -22,6 +22,7 @@ ROWS = (288, *[128] * 5)  # the first has 31 % of the weights, as GPT-2's embedd
 @patch("hf_decentral.sync.gossip.stream.rule._MAX_CHUNK_ELEMENTS", 1 << 11)
 @patch("hf_decentral.sync.gossip.stream.machines._AVERAGE_ELEMENTS", 1 << 12)
 @patch("hf_decentral.sync.gossip.stream.catch_up._ROUND_BYTES", 1 << 13)
+@patch("hf_decentral.sync.gossip.decisions._SAMPLED_ELEMENTS", 1 << 7)
 @patch("hf_decentral.sync.transport.pinned._PAGE", 1 << 12)
 @fill_card()
 def check(hosts, dtype, averaging="stream(8, 2)"):
