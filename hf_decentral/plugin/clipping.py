@@ -53,7 +53,7 @@ def clip_gradients(
     else:  # This spares a pass over the gradients.
         accelerator.unscale_gradients()
         norm = nn.utils.get_total_norm([p.grad for p in params if p.grad is not None], norm_type)
-    shared_norm = handle.recent_steps.estimate_shared_norm(norm, handle.workers, part)
+    shared_norm = handle.recent_steps.estimate_shared_norm(norm, handle.workers, part, handle.step)
     for group in by_mesh.values():
         nn.utils.clip_grads_with_norm_(group, max_norm, shared_norm)
     return norm

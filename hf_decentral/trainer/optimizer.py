@@ -179,10 +179,10 @@ def _list_differences_from_ddp(trainer: PluginTrainer) -> list[str]:
     """Return a note for each quantity that gossip computes for each worker, and DDP for all."""
     notes = []
     if trainer.args.max_grad_norm:
-        notes.append("--max_grad_norm clips by each worker's recent norms")
+        notes.append("--max_grad_norm clips by a worker's recent norms")
     if trainer.model_accepts_loss_kwargs or trainer.compute_loss_func:
         counts = "recent" if trainer.args.average_tokens_across_devices else "own"
-        notes.append(f"losses are divided by each worker's {counts} token counts")
+        notes.append(f"losses use a worker's {counts} token counts")
     return notes
 
 

@@ -51,7 +51,7 @@ def test_an_overflow_shows_in_its_step_alone(norm, workers):
 def make_fakes(weights):
     accelerator = SimpleNamespace(distributed_type=None, sync_gradients=True, unscale_gradients=lambda: None)
     return accelerator, SimpleNamespace(
-        workers=2, recent_steps=RecentSteps(), optimizer=torch.optim.SGD(weights)
+        workers=2, step=0, recent_steps=RecentSteps(), optimizer=torch.optim.SGD(weights)
     )
 
 
@@ -68,6 +68,7 @@ def clip_after_a_spike(weights, parts):
     """Return the gradients of two weights, which are 10 and 1000 in two steps. Each part is clipped alone."""
     accelerator, handle = make_fakes(weights)
     for size in (10.0, 1000.0):
+        handle.step += 1
         for weight in weights:
             weight.grad = torch.full_like(weight, size)
         for part in parts:

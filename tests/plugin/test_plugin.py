@@ -505,6 +505,6 @@ def test_changed_settings_are_logged_once(caplog: pytest.LogCaptureFixture) -> N
         plugin.accelerator.prepare(model())
         plugin.accelerator.prepare(model())
     assert (
-        caplog.messages.count("hf-decentral: 1 worker trains alone.\n  Device: CPU.\n  Settings: accum=2.")
+        caplog.messages.count("hf-decentral: 1 worker trains alone.\n  Settings: accum=2.\n  Device: CPU.")
         == 1
     )

@@ -327,6 +327,6 @@ def test_all_workers_run_and_prune_the_trials_of_a_search(tmp_path):
     pytest.importorskip("optuna")
     first, second = run(2, search, tmp_path)
     assert first[0] == second[0] == [5, 5, 6, 8]
-    assert "--max_grad_norm clips" in first[1] and "each worker's recent token counts" in first[1]
+    assert "--max_grad_norm clips" in first[1] and "a worker's recent token counts" in first[1]
     assert "turns gossip on; for All-Reduce, use --optim adamw_torch" in first[1]
     assert torch.equal(first[2], second[2])

@@ -101,9 +101,7 @@ class LoopResumeGuard:
         return saved
 
     def _list_output_folders(self) -> Iterator[Path]:
-        """Yield the command's last save, and its ``project_dir`` and ``--output_dir`` with subfolders."""
-        with suppress(OSError):
-            yield Path(os.fsdecode(_get_last_save_file().read_bytes()))
+        """Yield the ``project_dir`` and ``--output_dir`` with subfolders, and the command's last save."""
         words = [part for word in sys.argv for part in word.split("=", 1)]
         outputs = [value for flag, value in pairwise(words) if flag in ("--output_dir", "--output-dir")]
         for output in filter(None, [self._accelerator.project_dir, *outputs]):
@@ -111,6 +109,8 @@ class LoopResumeGuard:
             yield root
             yield from (path for path in root.glob("*") if path.name != SKIPPED_FOLDER)
             yield from root.glob("checkpoints/*")
+        with suppress(OSError):
+            yield Path(os.fsdecode(_get_last_save_file().read_bytes()))
 
     def _is_earlier_checkpoint(self, folder: Path) -> bool:
         # Another rank may have begun this very save, so only a file that waits for this rank counts.

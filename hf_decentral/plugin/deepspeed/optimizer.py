@@ -99,7 +99,7 @@ class ZeroOptimizer(Optimizer):
             return
         if self._clipping_correction is None:
             norm = torch.as_tensor(self._zero._global_grad_norm)
-            shared_norm = handle.recent_steps.estimate_shared_norm(norm, handle.workers)
+            shared_norm = handle.recent_steps.estimate_shared_norm(norm, handle.workers, step=handle.step)
             self._clipping_correction = norm.clamp(min=max_norm) / shared_norm.clamp(min=max_norm)
         for buffer in get_params(flat_optimizer):
             if buffer.grad is not None:

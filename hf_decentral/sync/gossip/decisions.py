@@ -84,7 +84,8 @@ class DecisionCheck:
         restart = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")
         transport_name = getattr(gossip.transport, "name", "")
         self._key = f"hf_decentral/decisions/{restart}/{transport_name}/{next(_serial)}"
-        self._steps = 0  # Unlike gossip's step, no loaded checkpoint sets this back.
+        self.steps = 0  # The hooks count them. Unlike gossip's step, no loaded checkpoint sets this back.
+        self.due_step = 0  # Before so many steps, the hooks need not call this check.
         self._update_collectives: set[str] = set()
         self._thread = 0
         self._watched: dict[int, Tensor] = {}
@@ -114,7 +115,7 @@ class DecisionCheck:
 
     def before_update(self) -> None:
         """Watch whether the first updates of another library's optimizer communicate."""
-        if self._steps >= _WATCHED_UPDATES:
+        if self.steps >= _WATCHED_UPDATES:
             return
         if type(self._gossip.optimizer).__module__.startswith(_LOCAL_OPTIMIZERS):
             return
@@ -132,16 +133,16 @@ class DecisionCheck:
                 self._compare_updates()
 
     def after_step(self) -> None:
-        """Count the step, and sample the weights if the next one looks for masks."""
-        self._steps += 1
-        period = min(max(_MIN_PERIOD, 1 << self._steps.bit_length() >> 3), _MAX_PERIOD)
+        """Sample the weights if the next step looks for masks, or else find the step that does."""
         if self._look is not None:
             return  # A GPU has not delivered it yet.
         if self._first_masks is not None:
             self._begin_look()
-        elif self._steps % period == 1:
-            self._looked_at_step = self._steps
+        elif _is_look_due(self.steps):
+            self._looked_at_step = self.steps
             self._begin_look()
+        elif self.steps >= _WATCHED_UPDATES:
+            self.due_step = next(filter(_is_look_due, count(self.steps)))
 
     def remove(self) -> None:
         """Stop watching."""
@@ -321,7 +322,7 @@ class DecisionCheck:
         if not any(p is own for own in get_trainable_params(self._gossip.optimizer)):
             return
         name = self._gossip.describe_parameter(p)
-        key = f"pruning/{self._steps}/{name}"
+        key = f"pruning/{self.steps}/{name}"
         self._prunings[key] += 1
         checksum = compute_tensor_checksum(mask)
         worker, first = self._publish(f"{key}/{self._prunings[key]}", checksum)
@@ -344,6 +345,11 @@ class DecisionCheck:
             "their models has neither mask",
             f"{_ADVICE}; or compute the mask from equal weights, after average_parameters()",
         )
+
+
+def _is_look_due(steps: int) -> bool:
+    period = min(max(_MIN_PERIOD, 1 << steps.bit_length() >> 3), _MAX_PERIOD)
+    return steps % period == 1
 
 
 def _select_plain_tensors[Key](tensors: Mapping[Key, Tensor | None]) -> dict[Key, Tensor]:

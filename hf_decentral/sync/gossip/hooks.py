@@ -167,8 +167,9 @@ class GossipHooks:
                 "parameters than those that are being sent",
                 "call backward() yourself and then step() without a closure; L-BFGS cannot be decentralized",
             )
-        if self._decisions is not None:
-            self._decisions.before_averaging()
+        decisions = self._decisions
+        if decisions is not None and decisions.steps >= decisions.due_step:
+            decisions.before_averaging()
         if not self._gossip.is_step_without_update:
             self._check_gradients()
         self._outermost_step_frame = caller
@@ -180,8 +181,8 @@ class GossipHooks:
         collecting = nullcontext() if deferral is None else deferral.collect()
         with torch.no_grad(), collecting:
             self._gossip.before_step()
-        if self._decisions is not None:
-            self._decisions.before_update()
+        if decisions is not None and decisions.steps >= decisions.due_step:
+            decisions.before_update()
 
     @_disable_dynamo
     def _run_gossip_after_step(
@@ -189,13 +190,16 @@ class GossipHooks:
     ) -> None:
         if find_optimizer_step_frame() is self._outermost_step_frame:
             self._outermost_step_frame = None
+            decisions = self._decisions
             try:
-                if self._decisions is not None:
-                    self._decisions.after_update()
+                if decisions is not None and decisions.steps >= decisions.due_step:
+                    decisions.after_update()
                 with torch.no_grad():
                     self._gossip.after_step()
-                if self._decisions is not None:
-                    self._decisions.after_step()
+                if decisions is not None:
+                    decisions.steps += 1
+                    if decisions.steps >= decisions.due_step:
+                        decisions.after_step()
             finally:
                 # AccumAdam's update has copied the weights into the send buffers. The script may change the
                 # weights from now on, so later rounds must not reuse those copies.

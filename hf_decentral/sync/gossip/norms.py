@@ -31,16 +31,23 @@ class RecentSteps:
     def __init__(self) -> None:
         self.means: dict[str, Tensor] = {}
         self._counted_steps = 0
+        self._before_step: dict[str, tuple[int | None, Tensor]] = {}
 
-    def estimate_shared_norm(self, norm: Tensor, workers: int, part: str = "") -> Tensor:
+    def estimate_shared_norm(
+        self, norm: Tensor, workers: int, part: str = "", step: int | None = None
+    ) -> Tensor:
         """Add this step's norm, and return the estimated root mean square of all workers' norms.
 
         Args:
             part: names the gradients, unless they are all of the optimizer's.
+            step: gossip's step. If it repeats, the script has skipped it, and its earlier norm is forgotten.
         """
         square = norm.detach().float().square()
-        before = self.means.get(_NORM + part)
+        last_step, before = self._before_step.get(part, (None, None))
+        if step is None or step != last_step:
+            before = self.means.get(_NORM + part)
         before = torch.zeros_like(square) if before is None else before.to(square.device)
+        self._before_step[part] = step, before
         others = torch.where(before > 0, before, square)
         # Without the cap, one spike would shrink this worker's gradients for many steps.
         after = others.lerp(torch.minimum(square, workers * others), 1 / workers)
@@ -64,5 +71,6 @@ class RecentSteps:
         """Restore the averages from gossip's state. Those that it lacks start as in a new run."""
         names = [name for name in state if name.startswith((_NORM, _LABELS))]
         self.means = {name: torch.tensor(float(state[name]), dtype=torch.float32) for name in names}
+        self._before_step = {}
         self._counted_steps = int(state.get("counted_steps", 0))
         self.is_used = bool(state.get("uses_estimates", self.is_used))

@@ -109,7 +109,7 @@ class _NodeGroup(DDPGroup):
         return True
 
     def open_join(self) -> NodeJoin:
-        return NodeJoin(self._node)
+        return NodeJoin(self._node, lambda: [handle.recent_steps for handle in self.handler.handles])
 
     def release(self) -> None:
         close_latest_join()

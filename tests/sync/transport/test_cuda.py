@@ -146,6 +146,7 @@ def billion(topology, **options):
         stand_in_gpu() as gpu,
         patch.object(attach, "check_parameters"),
         patch.object(gossip_step, "check_parameters"),
+        patch("hf_decentral.sync.gossip.hooks.DecisionCheck.is_needed", return_value=False),  # reads values
     ):
         handle = gossip(decentralize(optimizer, topology, hosts=APART[:2], **options))
         optimizer.step()

@@ -9,10 +9,11 @@ all passes.
 from __future__ import annotations
 
 import threading
+from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
 from itertools import count
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import torch
@@ -24,6 +25,9 @@ from hf_decentral.sync.transport import interception, messages
 from hf_decentral.sync.transport.link.core import find_gloo_backend
 from hf_decentral.sync.transport.nodes import Node
 from hf_decentral.utils.log import warn_once
+
+if TYPE_CHECKING:
+    from torch.distributed.checkpoint.stateful import Stateful
 
 # The exchange of a model is announced by the model's number, from 3 on. The highest announcement comes first.
 STEP = 0
@@ -50,9 +54,14 @@ class Joinable(Protocol):
 
 
 class NodeJoin:
-    """Keeps the gradient exchanges of a node's processes in one order. Creating it is collective."""
+    """Keeps the gradient exchanges of a node's processes in one order. Creating it is collective.
 
-    def __init__(self, node: Node) -> None:
+    Args:
+        list_clipping_states: returns what clipping remembers, which the processes keep equal.
+    """
+
+    def __init__(self, node: Node, list_clipping_states: Callable[[], list[Stateful]] = list) -> None:
+        self._list_clipping_states = list_clipping_states
         # Buckets may be in flight, and NCCL has no tags to keep the announcements apart from them.
         group = node.group if find_gloo_backend(node.group) else node.create_group(owner=self)
         self._gather = partial(messages.gather, group=group)
@@ -133,6 +142,8 @@ class NodeJoin:
         for number in sorted(set().union(*joined)):
             source = next(local_rank for local_rank, numbers in enumerate(joined) if number not in numbers)
             self._models[number].broadcast_gradients(source)
+            for state in self._list_clipping_states():
+                state.load_state_dict(self._gather(state.state_dict())[source])
         self._joined.clear()
 
 

@@ -6,6 +6,7 @@ Each rank's working folder is its disk.
 import json
 import os
 import shutil
+import sys
 from pathlib import Path
 from unittest.mock import patch
 
@@ -154,6 +155,7 @@ def refuse_a_loop_that_does_not_load(rank, mode):
         with pytest.raises(CheckpointError, match="without having loaded out/state"):
             loops.Run(**settings).train(1)
 
+    sys.argv.append("--another-command")
     loop = loops.Run()  # Nothing tells where this one saves.
     loop.train(1)
     for _ in range(2):
@@ -161,6 +163,7 @@ def refuse_a_loop_that_does_not_load(rank, mode):
     with pytest.raises(CheckpointError, match="without having loaded out/state"):
         loop.accelerator.save_state("out/state")
     assert read_files("out") == before
+    sys.argv.pop()
 
     ask_new_process_to_resume("out/state")
     loop = loops.Run(**named)
