@@ -205,9 +205,8 @@ class ReadRounds:
             is_late = time.monotonic() > self._deadline
             is_overdue = time.monotonic() > self._deadline + 60 * _BLOCKED_SECONDS  # a save may come first
             # What a reader has written, this script may write too before it reads, or goes past that point.
-            if activity.position.steps >= steps and (
-                is_overdue or all(map(activity.position.is_past, writers))
-            ):
+            is_past = is_overdue or all(map(activity.position.is_past, writers))
+            if activity.position.steps >= steps and is_past:
                 break
             if is_late and not (activity.has_complete_weights or self.stands_still):
                 # The awaited worker may have begun a read since, which only a new round would see.
