@@ -103,13 +103,14 @@ class _NodeGroup(DDPGroup):
     def __init__(self, handler: SyncHandler, node: Node) -> None:
         super().__init__(handler)
         self._node = node
+        self._list_clipping_states = lambda: [handle.recent_steps for handle in handler.handles]
 
     @property
     def is_used(self) -> bool:
         return True
 
     def open_join(self) -> NodeJoin:
-        return NodeJoin(self._node, lambda: [handle.recent_steps for handle in self.handler.handles])
+        return NodeJoin(self._node, self._list_clipping_states)
 
     def release(self) -> None:
         close_latest_join()

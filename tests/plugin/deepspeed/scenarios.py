@@ -1,6 +1,7 @@
 """What the nodes do in the tests beyond training and resuming. Each function runs on every process."""
 
 import os
+import signal
 from contextlib import ExitStack, nullcontext, suppress
 from unittest.mock import patch
 
@@ -18,7 +19,6 @@ from hf_decentral.utils.method_wrappers import DECLARATIONS, TrainerLayer
 from tests.plugin.deepspeed import runs
 from tests.plugin.deepspeed.runs import SAVES, assert_close, make_trainer, read_weights, train
 from tests.streamed import skip_warm_up
-from tests.trainer.signals import SignalAt
 
 
 class SavedWeights(TrainerCallback):
@@ -50,9 +50,17 @@ def load_best_model(folder, **options):
 
 
 def stop_by_signal(folder, **options):
-    """Leave checkpoint-2: the workers learn of a signal one step later."""
+    """Leave checkpoint-2. All get the signal, or the step would depend on when they learn of it."""
+
+    class SignalAll(TrainerCallback):
+        decides_alike = True
+
+        def on_pre_optimizer_step(self, args, state, control, **_):
+            if state.global_step == 1:
+                signal.raise_signal(signal.SIGTERM)
+
     with pytest.raises(SystemExit, match="143"):
-        train(folder, callbacks=[SignalAt(1)], **options)
+        train(folder, callbacks=[SignalAll()], **options)
 
 
 def resume_from_export(folder, checkpoint, **options):
