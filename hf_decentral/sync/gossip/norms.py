@@ -67,10 +67,10 @@ class RecentSteps:
         means = {name: float(mean) for name, mean in self.means.items()}
         return means | {"counted_steps": self._counted_steps, "uses_estimates": self.is_used}
 
-    def load_state_dict(self, state: dict[str, Any]) -> None:
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restore the averages from gossip's state. Those that it lacks start as in a new run."""
-        names = [name for name in state if name.startswith((_NORM, _LABELS))]
-        self.means = {name: torch.tensor(float(state[name]), dtype=torch.float32) for name in names}
+        names = [name for name in state_dict if name.startswith((_NORM, _LABELS))]
+        self.means = {name: torch.tensor(float(state_dict[name]), dtype=torch.float32) for name in names}
         self._before_step = {}
-        self._counted_steps = int(state.get("counted_steps", 0))
-        self.is_used = bool(state.get("uses_estimates", self.is_used))
+        self._counted_steps = int(state_dict.get("counted_steps", 0))
+        self.is_used = bool(state_dict.get("uses_estimates", self.is_used))
