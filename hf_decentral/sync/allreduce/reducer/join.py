@@ -57,7 +57,7 @@ class NodeJoin:
     """Keeps the gradient exchanges of a node's processes in one order. Creating it is collective.
 
     Args:
-        list_clipping_states: returns what clipping remembers, which the processes keep equal.
+        list_clipping_states: returns the state of clipping, which the processes keep equal.
     """
 
     def __init__(self, node: Node, list_clipping_states: Callable[[], list[Stateful]] = list) -> None:
