@@ -9,7 +9,7 @@ all passes.
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import timedelta
 from functools import partial
 from itertools import count
@@ -60,7 +60,7 @@ class NodeJoin:
         list_clipping_states: returns the state of clipping, which the processes keep equal.
     """
 
-    def __init__(self, node: Node, list_clipping_states: Callable[[], list[Stateful]] = list) -> None:
+    def __init__(self, node: Node, list_clipping_states: Callable[[], Sequence[Stateful]] = list) -> None:
         self._list_clipping_states = list_clipping_states
         # Buckets may be in flight, and NCCL has no tags to keep the announcements apart from them.
         group = node.group if find_gloo_backend(node.group) else node.create_group(owner=self)
