@@ -14,13 +14,13 @@ from transformers import EarlyStoppingCallback, Trainer, TrainerCallback
 from transformers.trainer_callback import CallbackHandler, TrainerControl, TrainerState
 
 from hf_decentral.errors import MismatchError, PeerLost
+from hf_decentral.job.balance.heads import STOCK
 from hf_decentral.job.checkpoint.disks import Gather
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 
 if TYPE_CHECKING:
     from hf_decentral.plugin.followers import WeightCopyTracker
 
-_LIBRARIES = "transformers.", "hf_decentral."
 _CONTROL_FLAGS = ("should_training_stop", "should_epoch_stop", "should_save", "should_evaluate", "should_log")
 _EVENTS_OF_A_STEP = (
     "on_step_begin",
@@ -164,7 +164,7 @@ class SyncedCallbackHandler(CallbackHandler):
 
     def _has_custom_step_callback(self) -> bool:
         classes = (type(callback) for callback in self.callbacks)
-        custom = (kind for kind in classes if not kind.__module__.startswith(_LIBRARIES))
+        custom = (kind for kind in classes if not kind.__module__.startswith(STOCK))
         return any(_handles_event(kind, event) for kind in custom for event in _EVENTS_OF_A_STEP)
 
     def _search_for_weight_copies(self) -> None:
@@ -244,5 +244,5 @@ def _acts_same_on_all_workers(callback_class: type) -> bool:
     """
     if hasattr(callback_class, "decides_alike"):
         return bool(callback_class.decides_alike)
-    is_from_library = callback_class.__module__.startswith(_LIBRARIES)
+    is_from_library = callback_class.__module__.startswith(STOCK)
     return is_from_library and callback_class is not EarlyStoppingCallback

@@ -96,8 +96,9 @@ class LoopResumeGuard:
         self._saved_folders.add(folder)
         if self._accelerator.is_local_main_process:
             with suppress(OSError):  # a read-only home must not end the training
-                _get_last_save_file().parent.mkdir(parents=True, exist_ok=True)
-                _get_last_save_file().write_bytes(os.fsencode(folder))
+                file = _get_last_save_file()
+                file.parent.mkdir(parents=True, exist_ok=True)
+                file.write_bytes(os.fsencode(folder))
         return saved
 
     def _list_output_folders(self) -> Iterator[Path]:

@@ -219,11 +219,10 @@ class DecisionCheck:
 
     def _record_gradient(self, index: int, gradient: Tensor | None) -> None:
         if not torch.compiler.is_compiling() and type(gradient) is Tensor and not gradient.is_sparse:
-            stride = (gradient.numel() // self._sample_size) | 1
-            sample = gradient.detach().reshape(-1)[::stride].clone()
+            sample = _take_sample(gradient, self._sample_size).clone()
             accumulated = self._watched[index].grad
             if accumulated is not None and not accumulated.is_sparse:  # micro-batches may cancel each other
-                sample += accumulated.detach().reshape(-1)[::stride]
+                sample += _take_sample(accumulated, self._sample_size)
             self._before[_GRADIENT, index, ""] = sample
 
     def _remove_gradient_hooks(self) -> None:
@@ -263,8 +262,7 @@ class DecisionCheck:
         samples = {}
         for place, tensor in tensors.items():
             local = tensor if type(tensor) in _PLAIN_TYPES else to_local(tensor)
-            stride = (local.numel() // self._sample_size) | 1  # An even one would miss most columns.
-            samples[place] = local.detach().reshape(-1)[::stride]
+            samples[place] = _take_sample(local, self._sample_size)
         return samples
 
     def _evaluate_look(self, look: _Look) -> None:
@@ -350,6 +348,11 @@ class DecisionCheck:
 def _is_look_due(steps: int) -> bool:
     period = min(max(_MIN_PERIOD, 1 << steps.bit_length() >> 3), _MAX_PERIOD)
     return steps % period == 1
+
+
+def _take_sample(tensor: Tensor, size: int) -> Tensor:
+    stride = (tensor.numel() // size) | 1  # An even one would miss most columns.
+    return tensor.detach().reshape(-1)[::stride]
 
 
 def _select_plain_tensors[Key](tensors: Mapping[Key, Tensor | None]) -> dict[Key, Tensor]:
