@@ -12,6 +12,7 @@ import io
 import multiprocessing
 import os
 import pickle
+import re
 import traceback
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -30,6 +31,7 @@ from tests import warm
 
 # As it was before any test ran: Accelerate and the Trainer leave variables behind in this process.
 _ENVIRONMENT = {**os.environ, "HF_HOME": warm.HF_HOME}
+_LOST_PEER = re.compile("PeerLost|Connection (closed|reset) by peer")
 OUR_LAUNCHER = LaunchInfo().to_environment()
 """With these variables, a worker prints what it would under ``hf-decentral launch``."""
 
@@ -112,7 +114,7 @@ def run(workers: int, function: Callable[..., Any], *args: Any, timeout: float =
     """What each of the processes returned; the first error of any of them is raised."""
     result = outcomes(workers, function, *args, timeout=timeout)
     # A worker that has only lost its peer comes last, since the peer has the cause.
-    for rank, outcome in sorted(enumerate(result), key=lambda pair: "PeerLost" in (pair[1].error or "")):
+    for rank, outcome in sorted(enumerate(result), key=lambda pair: bool(_LOST_PEER.search(pair[1].error))):
         if outcome.error or outcome.exit_code != 0:
             raise RuntimeError(f"worker {rank} ended with {outcome.exit_code}:\n{outcome.error}")
     return [outcome.value for outcome in result]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -103,7 +104,9 @@ class _NodeGroup(DDPGroup):
     def __init__(self, handler: SyncHandler, node: Node) -> None:
         super().__init__(handler)
         self._node = node
-        self._list_clipping_states = lambda: [handle.recent_steps for handle in handler.handles]
+        # Weak, since the latest join outlives its training and must not keep the model in memory.
+        weak_handler = weakref.proxy(handler)
+        self._list_clipping_states = lambda: [handle.recent_steps for handle in weak_handler.handles]
 
     @property
     def is_used(self) -> bool:
