@@ -30,6 +30,7 @@ batch. The best of --rates is that of one machine with AdamW, on the first seed.
 AccumAdam has the defaults of `--optim accumadam`, unless --horizons, --accum or --step_scale
 is given. `--horizons short steps` compares our variant with the paper's rule at Adam's betas.
 `--max_windows 4 16` compares a window of 4 with one that follows the workers, both with their warm-up.
+`--norms shared own` compares our estimate of all workers' gradient norm with the paper's clipping.
 The step ratio is estimated as in gossip_loss.py, from the loss of one machine with half the steps.
 """
 
@@ -279,8 +280,8 @@ def compare_methods(
     target = measure_means(alone)
     gap = measure_means(alone._replace(steps=alone.steps // 2))["loss"] - target["loss"]
     print(f"{alone}: {format_scores(target)}; half the steps add {gap:.4f}", flush=True)
-    variants = product(args.machines, args.bits, args.methods, args.horizons, args.max_windows)
-    for machines, bits, method, horizon, max_window in variants:
+    variants = product(args.machines, args.bits, args.methods, args.horizons, args.max_windows, args.norms)
+    for machines, bits, method, horizon, max_window, norm in variants:
         run = alone._replace(
             method=method,
             machines=1 if method in ONE_MACHINE else machines,
@@ -291,7 +292,7 @@ def compare_methods(
             horizon=horizon if method in WITH_ACCUMADAM else SHORT,
             step_scale=args.step_scale,
             max_grad_norm=args.max_grad_norm,
-            shares_norms=not args.own_norms,
+            shares_norms=norm == "shared",
         )
         scores = measure_means(run)
         ratio = f"{2 ** ((scores['loss'] - target['loss']) / gap):.2f}" if gap > 0 else "unknown"
@@ -345,7 +346,7 @@ def main() -> None:
         "--max_grad_norm", type=float, default=1.0, help="of the methods, 0 for none; one machine keeps 1"
     )
     parser.add_argument(
-        "--own_norms", action="store_true", help="clip by each worker's own norm, as the paper does"
+        "--norms", nargs="+", choices=("shared", "own"), default=["shared"], help="by which a worker clips"
     )
     parser.add_argument("--conditions", nargs="+", choices=[*CONDITIONS, LARGE], help="default: all")
     parser.add_argument("--large_rates", nargs="+", type=float, help="to try in the condition `large`")

@@ -35,9 +35,10 @@ class Note(NamedTuple):
 
     Attributes:
         skipped: the steps that it has skipped since its last, for which no reader needs to wait.
-        steps: the steps that its weights include; negative if it is blocked, so that the round has no answer.
+        steps: the steps that its weights include.
         stream_steps: the step of each stream whose shared model it offers.
         streamed: the names of the tensors that those models cover.
+        is_blocked: whether it cannot reach the readers' step yet, so that the round has no answer.
     """
 
     is_reader: bool = False
@@ -46,6 +47,7 @@ class Note(NamedTuple):
     tensors: Mapping[str, TensorNote] = {}
     stream_steps: Sequence[int] = ()
     streamed: Sequence[str] = ()
+    is_blocked: bool = False
 
 
 class Connections(NamedTuple):
@@ -74,7 +76,7 @@ def compute_means(
         notes: those of all processes.
         values: this process's tensors. The streams may overwrite those that they cover.
     """
-    if any(note.steps < 0 for note in notes):
+    if any(note.is_blocked for note in notes):
         return {}
     contributors = _choose_contributors(notes)
     offering = [note for note in notes if note.tensors]
@@ -112,7 +114,7 @@ def compute_means(
 
 def is_trained_model_for(own: Note, notes: Sequence[Note]) -> bool:
     """Return whether the result of :func:`compute_means` is what a process would have asked for."""
-    if own.steps > min(note.steps + note.skipped for note in notes):
+    if any(note.is_blocked or own.steps > note.steps + note.skipped for note in notes):
         return False
     if own.is_reader:
         return True

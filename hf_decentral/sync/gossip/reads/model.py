@@ -279,11 +279,7 @@ class OneModel:
             stack.callback(setattr, self, "is_inside_averaged", False)
             # The kept mean is only the model's, and a checkpoint also needs that of ZeRO's master weights.
             has_masters = not all(handle.slices.are_views for handle in self._handler.handles)
-            steps: list[Any] = [None]
-            if self._rounds is not None and not has_masters:
-                # One may have read before a worker took its turn for a skipped step, and one afterwards.
-                steps = self._handler.gather(weights.mean_steps if is_whole and weights.has_mean else None)
-            if steps[0] is not None and steps.count(steps[0]) == len(steps):
+            if self.can_read_alone and not has_masters and self._do_all_have_one_mean(is_whole):
                 weights.swap_in()
                 stack.callback(weights.swap_out)
                 for handle in self._handler.handles:
@@ -292,6 +288,11 @@ class OneModel:
                 stack.enter_context(self._swap_in_new_mean(model, keeps_it=is_whole and self.expects_reads))
             self.is_inside_averaged = True
             yield
+
+    def _do_all_have_one_mean(self, is_whole: bool) -> bool:
+        # One may have read before a worker took its turn for a skipped step, and one afterwards.
+        steps = self._handler.gather(self.weights.mean_steps if is_whole and self.weights.has_mean else None)
+        return steps[0] is not None and steps.count(steps[0]) == len(steps)
 
     @contextmanager
     def _swap_in_new_mean(self, model: nn.Module, keeps_it: bool) -> Iterator[None]:

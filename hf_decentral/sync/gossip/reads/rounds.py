@@ -210,7 +210,7 @@ class ReadRounds:
                 break
             if is_late and not (activity.has_complete_weights or self.stands_still):
                 # The awaited worker may have begun a read since, which only a new round would see.
-                self.connections.everybody.gather(Note(steps=-1))
+                self.connections.everybody.gather(Note(is_blocked=True))
                 return
             time.sleep(POLL_SECONDS)
 

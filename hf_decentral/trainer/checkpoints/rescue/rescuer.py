@@ -22,7 +22,7 @@ import torch
 from transformers.trainer_callback import DefaultFlowCallback, TrainerControl
 
 from hf_decentral.errors import PeerLost
-from hf_decentral.job.balance.heads import is_method_defined_in
+from hf_decentral.job.balance.heads import STOCK, is_method_defined_in
 from hf_decentral.job.checkpoint.commit import CheckpointWriter, move_staged_checkpoint_into_place
 from hf_decentral.job.checkpoint.folder import (
     LACKS,
@@ -112,7 +112,7 @@ class LastStepRescuer:
         self._ended = threading.Event()
         self._unsaved_since = self._stepped_at = 0.0
         modules = [type(callback).__module__ for callback in trainer.callback_handler.callbacks]
-        self._has_own_callbacks = not all(module.startswith("transformers.") for module in modules)
+        self._has_own_callbacks = not all(module.startswith(STOCK) for module in modules)
         self._updated: torch.cuda.Event | None = None
         self._skipped = _list_skipped_methods(trainer)
         self._expected_files: set[str] | None = None  # those of a scheduled save, once one is known
