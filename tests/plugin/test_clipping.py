@@ -49,7 +49,7 @@ def test_an_overflow_shows_in_its_step_alone(norm, workers):
 
 
 def make_fakes(weights):
-    accelerator = SimpleNamespace(distributed_type=None, sync_gradients=True, unscale_gradients=lambda: None)
+    accelerator = SimpleNamespace(distributed_type=None, sync_gradients=True)
     return accelerator, SimpleNamespace(
         workers=2, step=0, recent_steps=RecentSteps(), optimizer=torch.optim.SGD(weights)
     )
@@ -60,7 +60,7 @@ def test_finite_gradients_whose_norm_overflows_become_zero_as_in_torch(dtype, va
     weight = torch.nn.Parameter(torch.zeros(64, dtype=dtype))
     weight.grad = torch.full_like(weight, value)
     accelerator, handle = make_fakes([weight])
-    clipping.clip_gradients(accelerator, [handle], None, [weight], 1.0)
+    clipping.clip_gradients(accelerator, [handle], torch.nn.utils.clip_grad_norm_, [weight], 1.0)
     assert not weight.grad.any()
 
 
@@ -72,7 +72,7 @@ def clip_after_a_spike(weights, parts):
         for weight in weights:
             weight.grad = torch.full_like(weight, size)
         for part in parts:
-            clipping.clip_gradients(accelerator, [handle], None, part, 1.0)
+            clipping.clip_gradients(accelerator, [handle], torch.nn.utils.clip_grad_norm_, part, 1.0)
     return [float(weight.grad) for weight in weights]
 
 

@@ -88,10 +88,12 @@ def start_elastic_runs(rank, store, folder):
 @pytest.mark.processes
 def test_an_elastic_run_counts_all_machines(tmp_path):
     loop, trainer = hosts.run(3, start_elastic_runs, str(tmp_path))[0]
-    assert loop.endswith("first loader: 12 samples (batch size 4 x gradient accumulation 1 x 3 processes).")
+    assert loop.endswith(
+        "first loader: 12 samples (batch size 4 x gradient accumulation 1 x 3 processes).\n  Device: CPU."
+    )
     assert trainer.endswith(
         f"Global batch: 6 samples (batch size 2 x gradient accumulation 1 x 3 processes)."
-        f"\n  {ADVICE.format(2)}"
+        f"\n  {ADVICE.format(2)}\n  Device: CPU."
     )
 
 
