@@ -228,7 +228,11 @@ def check_a_lone_writer_saves_wherever_the_others_wait(folder):
     for name, wait in waits.items():
         loop = Loop()
         loop.train(loop.batches)
-        with patch.object(rounds, "_BLOCKED_SECONDS", 60 if name == "barrier" else 0.1):
+        rounds._announce_wait.cache_clear()
+        with (
+            patch.object(rounds, "_BLOCKED_SECONDS", 60 if name == "barrier" else 0.1),
+            patch.object(logging.getLogger(rounds.__name__), "warning") as warn,
+        ):
             began = time.monotonic()
             if dist.get_rank() == 0:
                 loop.net.load_state_dict({key: x * 0 + 2 for key, x in build_model().state_dict().items()})
@@ -237,6 +241,8 @@ def check_a_lone_writer_saves_wherever_the_others_wait(folder):
             wait()
             assert time.monotonic() - began < 30
             dist.barrier()
+        if name != "broadcast":
+            assert warn.call_count == (name == "file" and dist.get_rank() == 1)
 
 
 def wait_for_file(path):

@@ -7,6 +7,7 @@ wakes the next, and so on around a ring. Then all gather who is reading, and ans
 from __future__ import annotations
 
 import atexit
+import logging
 import os
 import sys
 import threading
@@ -212,6 +213,8 @@ class ReadRounds:
                 # The awaited worker may have begun a read since, which only a new round would see.
                 self.connections.everybody.gather(Note(is_blocked=True))
                 return
+            if is_late and not is_past:
+                _announce_wait(self._link.rank)
             time.sleep(POLL_SECONDS)
 
         own = self.request
@@ -272,6 +275,14 @@ class ReadRounds:
             self._condition.notify_all()
         with interception.leave_collectives_to_torch():
             self._link.abort()
+
+
+@cache
+def _announce_wait(rank: int) -> None:
+    logging.getLogger(__name__).warning(
+        f"A process has changed its weights and reads them, and waits up to five minutes for process {rank} "
+        "to do the same. If that one will not, call accelerator.wait_for_everyone() after the read or save."
+    )
 
 
 def _is_failing() -> bool:
