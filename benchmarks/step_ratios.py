@@ -346,7 +346,11 @@ def main() -> None:
         "--max_grad_norm", type=float, default=1.0, help="of the methods, 0 for none; one machine keeps 1"
     )
     parser.add_argument(
-        "--norms", nargs="+", choices=("shared", "own"), default=["shared"], help="by which a worker clips"
+        "--norms",
+        nargs="+",
+        choices=("shared", "own"),
+        default=["shared"],
+        help="clip by the estimate of all workers' gradient norm, or by each worker's own",
     )
     parser.add_argument("--conditions", nargs="+", choices=[*CONDITIONS, LARGE], help="default: all")
     parser.add_argument("--large_rates", nargs="+", type=float, help="to try in the condition `large`")

@@ -45,14 +45,16 @@ def clip_gradients(
     # The norms of different parts must not be mixed.
     part = "" if len(indices) == len(trained) else f" of {len(indices)} from {indices[0]}"
 
-    norm = original(params, _NO_LIMIT, norm_type)  # a script or a library may have patched it
+    result = norm = original(params, _NO_LIMIT, norm_type)
+    if not isinstance(norm, Tensor):  # a script's patch of the method may return anything
+        norm = nn.utils.get_total_norm([p.grad for p in params if p.grad is not None], norm_type)
     shared_norm = handle.recent_steps.estimate_shared_norm(norm, handle.workers, part, handle.step)
     by_mesh = defaultdict(list)  # one kernel cannot take sharded and plain gradients together
     for p in params:
         by_mesh[getattr(p.grad, "device_mesh", None)].append(p)
     for group in by_mesh.values():
         nn.utils.clip_grads_with_norm_(group, max_norm, shared_norm)
-    return norm
+    return result
 
 
 def shares_estimates(handle: Gossip) -> bool:

@@ -4,6 +4,7 @@ import math
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -62,6 +63,17 @@ def test_finite_gradients_whose_norm_overflows_become_zero_as_in_torch(dtype, va
     accelerator, handle = make_fakes([weight])
     clipping.clip_gradients(accelerator, [handle], torch.nn.utils.clip_grad_norm_, [weight], 1.0)
     assert not weight.grad.any()
+
+
+@pytest.mark.parametrize("result", [None, 10.0])
+def test_a_scripts_patch_runs_and_may_return_anything(result):
+    weight = torch.nn.Parameter(torch.zeros(1))
+    weight.grad = torch.tensor([10.0])
+    accelerator, handle = make_fakes([weight])
+    original = Mock(return_value=result)
+    assert clipping.clip_gradients(accelerator, [handle], original, [weight], 1.0) == result
+    assert original.call_count == 1
+    assert float(weight.grad) == pytest.approx(1.0)
 
 
 def clip_after_a_spike(weights, parts):

@@ -280,8 +280,8 @@ class ReadRounds:
 @cache
 def _announce_wait(rank: int) -> None:
     logging.getLogger(__name__).warning(
-        f"A process has changed its weights and reads them, and waits up to five minutes for process {rank} "
-        "to do the same. If that one will not, call accelerator.wait_for_everyone() after the read or save."
+        f"A save or read of edited weights waits up to five minutes for process {rank} to edit them too. "
+        "If only one process edits them, call accelerator.wait_for_everyone() on all, right after its save."
     )
 
 
