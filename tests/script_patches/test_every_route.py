@@ -228,10 +228,9 @@ def check_a_lone_writer_saves_wherever_the_others_wait(folder):
     for name, wait in waits.items():
         loop = Loop()
         loop.train(loop.batches)
-        rounds._announce_wait.cache_clear()
         with (
             patch.object(rounds, "_BLOCKED_SECONDS", 60 if name == "barrier" else 0.1),
-            patch.object(logging.getLogger(rounds.__name__), "warning") as warn,
+            patch.object(rounds, "print_notice_once") as notice,
         ):
             began = time.monotonic()
             if dist.get_rank() == 0:
@@ -242,7 +241,7 @@ def check_a_lone_writer_saves_wherever_the_others_wait(folder):
             assert time.monotonic() - began < 30
             dist.barrier()
         if name != "broadcast":
-            assert warn.call_count == (name == "file" and dist.get_rank() == 1)
+            assert notice.called == (name == "file" and dist.get_rank() == 1)
 
 
 def wait_for_file(path):

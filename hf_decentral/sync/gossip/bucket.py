@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import signal
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cached_property
 from operator import attrgetter
@@ -424,18 +424,27 @@ def split_into_buckets(
         address = (local.data_ptr(), 0) if local.numel() else (0, index + 1)
         by_kind.setdefault(kind, {}).setdefault(address, []).append(p)
 
+    def count_bytes(tied: list[Tensor]) -> int:
+        return to_local(tied[0]).nbytes // workers
+
     buckets: list[list[list[Tensor]]] = []
     for by_address in by_kind.values():
-        sizes = [to_local(tied[0]).nbytes // workers for tied in by_address.values()]
-        limit = max(megabytes * 2**20, sum(sizes) / MAX_BUCKETS)
-        filled = limit
-        for tied, size in zip(by_address.values(), sizes, strict=True):
-            if filled >= limit:
-                buckets.append([])
-                filled = 0.0
-            buckets[-1].append(tied)
-            filled += size
+        limit = max(megabytes * 2**20, sum(map(count_bytes, by_address.values())) / MAX_BUCKETS)
+        buckets += group_by_size(by_address.values(), count_bytes, limit)
     return buckets
+
+
+def group_by_size[T](items: Iterable[T], get_size: Callable[[T], int], limit: float) -> list[list[T]]:
+    """Return groups of consecutive items. A group ends with the item that brings it to ``limit``."""
+    groups: list[list[T]] = []
+    filled = limit
+    for item in items:
+        if filled >= limit:
+            groups.append([])
+            filled = 0
+        groups[-1].append(item)
+        filled += get_size(item)
+    return groups
 
 
 @contextmanager

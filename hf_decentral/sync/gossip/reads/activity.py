@@ -45,13 +45,11 @@ class Activity:
 
     def count_collective(self) -> None:
         """Note a call that all processes make."""
-        steps, collectives, passes = self.position
-        self.position = Position(steps, collectives + 1, passes)
+        self.position = self.position._replace(collectives=self.position.collectives + 1)
 
     def watch_backward(self, losses: Sequence[Tensor]) -> AbstractContextManager[None]:
         """Note that a backward pass begins."""
-        steps, collectives, passes = self.position
-        self.position = Position(steps, collectives, passes + 1)
+        self.position = self.position._replace(passes=self.position.passes + 1)
         return nullcontext()
 
     def begin_step(self) -> None:

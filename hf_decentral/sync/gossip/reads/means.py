@@ -7,13 +7,16 @@ tensor gets the mean of the processes that have not replaced it.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import groupby
 from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from hf_decentral.sync.gossip.bucket import group_by_size
 from hf_decentral.sync.gossip.stream.catch_up import StreamCopy
 from hf_decentral.sync.transport import ProcessTransport
 
@@ -149,32 +152,19 @@ def _find_common_stream_steps(notes: Sequence[Note]) -> list[int]:
 
 def _split_into_messages(names: Iterable[str], described: Mapping[str, TensorNote]) -> Iterator[list[str]]:
     """Yield consecutive names whose tensors have one dtype, and a bounded size together."""
-    message: list[str] = []
-    elements = 0
-    for name in names:
-        is_full = elements >= _MESSAGE_ELEMENTS
-        if message and (is_full or described[name].dtype != described[message[0]].dtype):
-            yield message
-            message = []
-            elements = 0
-        message.append(name)
-        elements += torch.Size(described[name].shape).numel()
-    if message:
-        yield message
+    for _, alike in groupby(names, lambda name: described[name].dtype):
+        yield from group_by_size(alike, lambda name: math.prod(described[name].shape), _MESSAGE_ELEMENTS)
 
 
 def _pack(
     names: Sequence[str], own: Mapping[str, Tensor], described: Mapping[str, TensorNote]
 ) -> tuple[Tensor, dict[str, Tensor]]:
     """Return a message of at least float32, with zeros for what this process lacks, and its parts."""
-    shapes = [torch.Size(described[name].shape) for name in names]
-    sizes = [shape.numel() for shape in shapes]
+    sizes = [math.prod(described[name].shape) for name in names]
     dtype = torch.promote_types(described[names[0]].dtype, torch.float32)
     message = torch.zeros(sum(sizes), dtype=dtype, device="cpu")
-    parts = {
-        name: part.view(shape)
-        for name, part, shape in zip(names, message.split_with_sizes(sizes), shapes, strict=True)
-    }
+    flat_parts = message.split_with_sizes(sizes)
+    parts = {name: part.view(described[name].shape) for name, part in zip(names, flat_parts, strict=True)}
     for name, values in own.items():
         parts[name].copy_(values)
     return message, parts

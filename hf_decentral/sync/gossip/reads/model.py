@@ -220,9 +220,8 @@ class OneModel:
                 if handle.lost is not None:
                     raise handle.lost
             with self._handler.time_read():
-                request = Request(
-                    self._number, activity.position, bool(self.weights.written), activity.barriers
-                )
+                has_written = bool(self.weights.written)
+                request = Request(self._number, activity.position, has_written, activity.barriers)
                 rounds.ask(request, has_answer=lambda: self.weights.has_mean)
         except PeerLost:
             if self.is_equal:

@@ -7,7 +7,6 @@ wakes the next, and so on around a ring. Then all gather who is reading, and ans
 from __future__ import annotations
 
 import atexit
-import logging
 import os
 import sys
 import threading
@@ -36,12 +35,17 @@ from hf_decentral.sync.transport.link import tags
 from hf_decentral.sync.transport.link.core import Link
 from hf_decentral.sync.transport.nodes import NodeRanks
 from hf_decentral.sync.transport.routes import get_staged_backend
+from hf_decentral.utils.log import print_notice_once
 
 POLL_SECONDS = 0.002
 _HEARTBEAT_SECONDS = 0.5  # between the rounds with which an ended process asks whether it is still needed
 _BLOCKED_SECONDS = 5.0  # after which a script that is behind a reader may be waiting for it
 _FOREVER = timedelta(days=3650)
 _WAKE_TAG = tags.get_first_channel_tag(1)
+_WAITS_FOR_EDIT = (
+    "A save or read of edited weights waits up to five minutes for process {} to edit them too. "
+    "If only one process edits them, call accelerator.wait_for_everyone() on all, right after its save."
+)
 
 
 class Request(NamedTuple):
@@ -214,7 +218,7 @@ class ReadRounds:
                 self.connections.everybody.gather(Note(is_blocked=True))
                 return
             if is_late and not is_past:
-                _announce_wait(self._link.rank)
+                print_notice_once(_WAITS_FOR_EDIT.format(self._link.rank))
             time.sleep(POLL_SECONDS)
 
         own = self.request
@@ -275,14 +279,6 @@ class ReadRounds:
             self._condition.notify_all()
         with interception.leave_collectives_to_torch():
             self._link.abort()
-
-
-@cache
-def _announce_wait(rank: int) -> None:
-    logging.getLogger(__name__).warning(
-        f"A save or read of edited weights waits up to five minutes for process {rank} to edit them too. "
-        "If only one process edits them, call accelerator.wait_for_everyone() on all, right after its save."
-    )
 
 
 def _is_failing() -> bool:
