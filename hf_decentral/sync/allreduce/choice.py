@@ -313,7 +313,7 @@ class FormatChooser:
         if name not in self._work:
             shapes = step_model.sample_shapes(self._plan_chunks(_FOUR_BITS), is_adapter=self.rank > 0)
             seconds = step_model.measure_work_seconds(self.reducers, shapes, name, self.position)
-            if self.compiles(name):
+            if self._like.is_cpu and self.compiles(name):  # the gain was measured only there
                 seconds *= formats.parse_format(name).row.compiled_time
             if formats.resolve_look_ahead_setting(name, None):
                 seconds += self._look_ahead_seconds

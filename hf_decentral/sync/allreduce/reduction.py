@@ -13,6 +13,7 @@ import os
 import re
 from collections.abc import Mapping
 from functools import cache, partial
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -34,8 +35,11 @@ from hf_decentral.sync.allreduce.small_models import ChunkOptions, join_small_ch
 from hf_decentral.sync.codecs.gradients import tiles as tiling
 from hf_decentral.sync.codecs.gradients.compiling import CompilableQuantizer
 from hf_decentral.sync.codecs.gradients.formats import count_hops_between_hosts
+from hf_decentral.sync.codecs.gradients.fused import FusedQuantizer, fuse
 from hf_decentral.sync.codecs.gradients.narrow import NarrowQuantizer
+from hf_decentral.sync.codecs.gradients.quantizer import IntegerFormat
 from hf_decentral.sync.codecs.gradients.split import SplitQuantizer
+from hf_decentral.sync.codecs.gradients.tile_table import Tiles, TileTable
 from hf_decentral.sync.codecs.gradients.tiles import GradientChunk, Shapes, TileFormat, TileQuantizer
 from hf_decentral.sync.transport.collectives import Steps, WorkerPosition
 from hf_decentral.sync.transport.gpu_cache import Slot
@@ -47,7 +51,8 @@ _LARGEST_UNQUANTIZED = 1 << 22  # elements of a chunk; as many bytes as the larg
 
 @cache  # shared by all chunks of one shape, so that it is compiled and checked once
 def _get_quantizer(fmt: TileFormat, height: int, width: int, device: torch.device) -> TileQuantizer:
-    return fmt.make_quantizer(height, width, device)
+    fused = fuse(fmt, height, width, device) if isinstance(fmt, IntegerFormat) else None
+    return fused or fmt.make_quantizer(height, width, device)
 
 
 @cache
@@ -114,6 +119,11 @@ class QuantizedReducer:
         self._quantizers = {
             p: _get_quantizer(p.format, *p.shape[1:], device) for p in self.chunks if p.format
         }
+        self._tables = {
+            chunk: TileTable(chunk, self.checksum.device)
+            for chunk, quantizer in self._quantizers.items()
+            if isinstance(quantizer, FusedQuantizer) and not chunk.transposes_tall
+        }
         self._state_device = torch.device("cpu") if self.offloads else device
         self._residuals = {p: self._make_residual(p) for p in self._quantizers}
         self._states = {p: self._make_state(p) for p in self._quantizers}  # each [hosts, tiles, ...]
@@ -170,6 +180,12 @@ class QuantizedReducer:
         """
         quantizer = self._quantizers.get(chunk)
         message = yield from self._gather_messages(chunk, gradients)
+        if isinstance(quantizer, FusedQuantizer) and (target := self._locate(chunk, gradients)):
+            if self._one_hop:
+                quantizer.decode_into(target, self._split_by_host(message), 0.5, 2 / self._workers)
+            else:
+                quantizer.decode_into(target, [message], 1 / self._workers, 1.0)
+            return
         if signs := self._signs.pop(chunk, None):
             mean = signs.decode_mean(message)
         elif isinstance(quantizer, NarrowQuantizer) and chunk in self._early:
@@ -195,12 +211,20 @@ class QuantizedReducer:
         """Return the chunks in which residuals are sent alone: in ``split``, or an adapter's below 4 bits."""
         return self._residual_chunks
 
+    def _locate(self, chunk: GradientChunk, gradients: Mapping[str, Tensor]) -> Tiles | None:
+        """Return a chunk's tiles where they lie, if its quantizer can reach them there."""
+        return self._tables[chunk].locate(gradients) if chunk in self._tables else None
+
     def _gather_messages(self, chunk: GradientChunk, gradients: Mapping[str, Tensor]) -> hops.Hops:
-        tiles = yield from hops.sum_inside_host(
-            chunk.pack_into_tiles(gradients, torch.float32), self._position
-        )
-        held = self._encode_outgoing(chunk, tiles)
-        del tiles  # a chunk in flight holds only its messages and its own shard
+        encodes_whole_chunk = self._one_hop and self._position.workers_per_host == 1
+        if encodes_whole_chunk and (source := self._locate(chunk, gradients)):
+            held = [self._quantize_with_residuals(chunk, source, slice(None))]
+        else:
+            tiles = yield from hops.sum_inside_host(
+                chunk.pack_into_tiles(gradients, torch.float32), self._position
+            )
+            held = self._encode_outgoing(chunk, tiles)
+            del tiles  # a chunk in flight holds only its messages and its own shard
         message = yield from hops.exchange(held, partial(self._encode_sum, chunk), self._position)
         quantizer = self._quantizers.get(chunk)
         self.checksum.add_(
@@ -214,12 +238,17 @@ class QuantizedReducer:
             weight = 1 / self._workers
             return quantizer.decode(gathered, weight) if quantizer else gathered.float() * weight
         inside = self._position.workers_per_host
-        first, second = (x.flatten(0, 1) for x in torch.unflatten(gathered, 0, (inside, 2, -1)).unbind(1))
+        first, second = self._split_by_host(gathered)
         if quantizer:
             mean = quantizer.decode_mean(first, second)
         else:
             mean = first.to(torch.float32, copy=True).add_(second).mul_(0.5)
         return mean if inside == 1 else mean.mul_(1 / inside)
+
+    def _split_by_host(self, gathered: Tensor) -> list[Tensor]:
+        """Return the messages of two hosts, each with the slices of all its workers."""
+        by_worker = torch.unflatten(gathered, 0, (self._position.workers_per_host, 2, -1))
+        return [x.flatten(0, 1) for x in by_worker.unbind(1)]
 
     def _encode_outgoing(self, chunk: GradientChunk, tiles: Tensor) -> list[Tensor]:
         """Return a chunk's first message between hosts. If that scatters quantized shards, return also the
@@ -244,7 +273,7 @@ class QuantizedReducer:
         others = hops.sum_over_senders(self._quantizers[chunk].decode(shards.flatten(0, 1)), len(shards))
         return self._quantize_with_residuals(chunk, others.add_(own_shard), OWN_SHARD)
 
-    def _quantize_with_residuals(self, chunk: GradientChunk, tiles: Tensor, shards: slice) -> Tensor:
+    def _quantize_with_residuals(self, chunk: GradientChunk, tiles: Any, shards: slice) -> Tensor:
         state = {kind: x[shards].flatten(0, 1) for kind, x in self._states[chunk].items()}
         turn = {"turn": self.turn} if chunk.format and chunk.format.takes_turn else {}
         with self._residuals[chunk].edit(shards) as residual:

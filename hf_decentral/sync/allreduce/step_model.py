@@ -185,8 +185,8 @@ def count_residual_bytes(chunks: Sequence[GradientChunk], averaging: str) -> flo
 def measure_work_seconds(
     reducers: Sequence[QuantizedReducer], shapes: Shapes, averaging: str, position: WorkerPosition
 ) -> float:
-    """Return the device's time to average these reducers' gradients in a format, with eager kernels and no
-    wire. Only random gradients of these shapes are timed.
+    """Return the device's time to average these reducers' gradients in a format, without torch.compile and
+    with no wire. Only random gradients of these shapes are timed.
     """
     device = reducers[0].checksum.device
     numel = sum(sum(own.sizes.values()) for own in reducers)

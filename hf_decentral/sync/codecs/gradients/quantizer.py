@@ -24,15 +24,15 @@ from hf_decentral.sync.codecs.gradients.tiles import (
 )
 
 # The largest integer by the bits; not 127, which scales that were rounded down could turn into 128.
-_LEVELS = {8: 126, 4: 7}
+LEVELS = {8: 126, 4: 7}
 # The product of these two smallest scales is still a normal float32.
-_SMALLEST_ROW = 1e-25
-_SMALLEST_COLUMN = 1e-12
+SMALLEST_ROW = 1e-25
+SMALLEST_COLUMN = 1e-12
 # A residual is at most half a quantization step. If it exceeds this many steps of the next gradient, that has
 # fallen to less than a fifth: there was a spike, and feeding its residual back would undo the clipping.
-_STALE_STEPS = 2.5
+STALE_STEPS = 2.5
 _LARGEST_TILE = 1 << 17  # elements; in larger tiles an outlier would coarsen more of its neighbours
-_SILENT = 2.0**60  # a scale with which everything rounds to zero
+SILENT = 2.0**60  # a scale with which everything rounds to zero
 
 
 def _find_absmax(tiles: Tensor) -> Tensor:
@@ -46,8 +46,8 @@ def _find_absmax(tiles: Tensor) -> Tensor:
 def _compute_scales(tiles: Tensor, levels: int) -> Tensor:
     """Return the row and column scales ``[N, height + width]`` of tiles ``[N, height, width]``."""
     size = tiles.abs()
-    rows = size.amax(2).clamp_(min=_SMALLEST_ROW)
-    columns = size.div_(rows[:, :, None]).amax(1).div_(levels).clamp_(min=_SMALLEST_COLUMN)
+    rows = size.amax(2).clamp_(min=SMALLEST_ROW)
+    columns = size.div_(rows[:, :, None]).amax(1).div_(levels).clamp_(min=SMALLEST_COLUMN)
     return torch.cat([rows, columns], 1)
 
 
@@ -114,14 +114,14 @@ class Quantizer(CompilableQuantizer):
         """Quantize ``N`` gradient tiles with error feedback: return the message ``[N, bytes]`` for
         ``tiles + residual``, and store the new quantization error in ``residual``.
         """
-        levels = _LEVELS[self._bits]
+        levels = LEVELS[self._bits]
         largest = self._run(_find_absmax, tiles)
         # An unused parameter sends zeros and keeps its residual, which DDP would otherwise discard.
         unused = largest == 0
-        keep = unused | (self._run(_find_absmax, residual) <= largest * (_STALE_STEPS / levels))
+        keep = unused | (self._run(_find_absmax, residual) <= largest * (STALE_STEPS / levels))
         total = torch.addcmul(tiles, residual, keep[:, :, None], out=residual)
         # Casts stay outside compiled code, which may drop a rounding, and converts bytes slowly on CPUs.
-        scales = self._run(_compute_scales, total, levels).masked_fill_(unused, _SILENT).bfloat16()
+        scales = self._run(_compute_scales, total, levels).masked_fill_(unused, SILENT).bfloat16()
         words = self._run(_quantize, total, scales.float(), self._bits == 4).to(torch.int8)
         return torch.cat([scales.view(torch.int8), words.flatten(1)], 1)
 

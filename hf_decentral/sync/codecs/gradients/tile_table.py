@@ -1,0 +1,70 @@
+"""Tell a Triton kernel where a chunk's tiles lie in the gradients, so that nothing is packed or unpacked."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from itertools import product
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from hf_decentral.sync.codecs.gradients.tiles import GradientChunk
+
+_DTYPES = torch.float32, torch.bfloat16, torch.float16
+_ALIGNMENT = 16
+
+
+class Tiles(NamedTuple):
+    """A kernel's arguments for some tiles.
+
+    Attributes:
+        tensors: the gradients, or without a table one tensor ``[tiles, height, width]``.
+        table: see :class:`TileTable`.
+        addresses: those of the gradients, on their device.
+        is_aligned: whether 16 divides each address, and each width of a matrix or tile.
+    """
+
+    tensors: list[Tensor]
+    table: Tensor | None = None
+    addresses: Tensor | None = None
+    is_aligned: bool = False
+
+
+class TileTable:
+    """Has a row for each tile: its gradient's index, its offset and row stride there, and its used height
+    and width. The addresses are read in each step, since gradients may be allocated anew.
+    """
+
+    def __init__(self, chunk: GradientChunk, device: torch.device) -> None:
+        count, height, width = chunk.shape
+        rows = []
+        for index, part in enumerate(chunk.parts):
+            for top, left in product(range(0, part.height, height), range(0, part.width, width)):
+                offset = (part.first + top) * part.width + left
+                used = min(height, part.height - top), min(width, part.width - left)
+                rows.append((index, offset, part.width, *used))
+        rows += [(0, 0, 0, 0, 0)] * (count - len(rows))
+        self._table = torch.tensor(rows, dtype=torch.int64, device=device)
+        self._parts = chunk.parts
+        widths = width, *(part.width for part in chunk.parts)
+        self._has_aligned_widths = not any(x % _ALIGNMENT for x in widths)
+
+    def locate(self, flat: Mapping[str, Tensor]) -> Tiles | None:
+        """Return the tiles in these flat gradients; None unless all are contiguous and of one dtype."""
+        tensors = [flat[part.name] for part in self._parts]
+        dtype = tensors[0].dtype
+        device = self._table.device
+        for part, x in zip(self._parts, tensors, strict=True):
+            # A kernel checks no address, so a tensor that does not fit is left to torch and its errors.
+            is_long_enough = x.numel() >= (part.first + part.height) * part.width
+            is_plain = type(x) is Tensor and x.is_contiguous()
+            if not (is_plain and is_long_enough and (x.dtype, x.device) == (dtype, device)):
+                return None
+        if dtype not in _DTYPES:
+            return None
+        addresses = [x.data_ptr() for x in tensors]
+        is_aligned = self._has_aligned_widths and not any(address % _ALIGNMENT for address in addresses)
+        # The host need not wait for a copy from pinned memory.
+        on_host = torch.tensor(addresses, dtype=torch.int64, device="cpu", pin_memory=self._table.is_cuda)
+        return Tiles(tensors, self._table, on_host.to(device, non_blocking=True), is_aligned)

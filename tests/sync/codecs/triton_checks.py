@@ -1,0 +1,228 @@
+"""Checks of the Triton kernels that need a process of their own. The argument names one."""
+
+import math
+import re
+import subprocess
+import sys
+from collections import Counter
+from itertools import product
+from pathlib import Path
+from tempfile import NamedTemporaryFile
+from types import SimpleNamespace
+from unittest.mock import patch
+
+import torch
+import triton
+from torch.utils._python_dispatch import TorchDispatchMode
+from triton.backends.compiler import GPUTarget
+
+from hf_decentral.sync.allreduce import reduction
+from hf_decentral.sync.codecs.gradients import fused, integer_kernels
+from hf_decentral.sync.codecs.gradients.formats import build_format
+from hf_decentral.sync.codecs.gradients.quantizer import Quantizer
+from hf_decentral.sync.codecs.gradients.tile_table import Tiles, TileTable
+from hf_decentral.sync.codecs.gradients.tiles import GradientChunk, GradientRowRange
+from hf_decentral.sync.transport.collectives import CollectiveKind, WorkerPosition
+
+CPU = torch.device("cpu")
+SHAPES = {"odd": (37, 75), "wide": (32, 160), "convolution": (16, 8, 3, 3), "bias": (9,)}
+
+
+def draw(*shape):
+    return torch.randn(shape) * torch.logspace(-8, 4, shape[-2])[:, None] * torch.logspace(-3, 0, shape[-1])
+
+
+def check_tiles(bits, height, width):
+    """Four tiles: an ordinary one, one with zeros, an unused one, and one after a spike."""
+    ours = fused.fuse(build_format(f"int{bits}"), height, width, CPU)
+    twin = Quantizer(bits, height, width)
+    tiles = draw(4, height, width)
+    tiles[1, 1], tiles[1, :, 0], tiles[2] = 0, 0, 0
+    before = torch.stack([tiles[0] / 200, 0 * tiles[1], tiles[0], 50 * tiles[3]])
+    residual, expected_residual = before.clone(), before.clone()
+    message = ours.encode(tiles, residual)
+    expected = twin.encode(tiles.clone(), expected_residual)
+
+    decoded = twin.decode(message)
+    kept = before * torch.tensor([1, 1, 1, 0]).view(4, 1, 1)
+    torch.testing.assert_close(decoded + residual, tiles + kept, rtol=1e-6, atol=0)
+    assert not decoded[tiles == 0].any() and torch.equal(residual[2], before[2])
+    assert (message != expected).float().mean() < 0.01
+    assert torch.equal(ours.decode(message, 1 / 3), twin.decode(message, 1 / 3))
+    assert torch.equal(
+        ours.decode_mean(message, expected.flip(0)), twin.decode_mean(message, expected.flip(0))
+    )
+
+    for value in (math.nan, math.inf, -math.inf):
+        tiles[0, -1, -1] = value
+        message = ours.encode(tiles, torch.zeros_like(tiles))
+        assert ours.view_scales(message).isfinite().all(1).tolist() == [False, True, True, True]
+        assert ours.decode(message).isfinite().flatten(1).all(1).tolist() == [False, True, True, True]
+
+
+def run_collectives(generators, positions):
+    requests = [next(steps) for steps in generators]
+    while requests:
+        hop = requests[0].hop
+        is_inside = hop in (CollectiveKind.SCATTER_INSIDE, CollectiveKind.GATHER_INSIDE)
+        replies = []
+        for own in positions:
+            sent = [
+                request.tensor
+                for request, other in zip(requests, positions, strict=True)
+                if (other.host == own.host if is_inside else other.local == own.local)
+            ]
+            index = own.local if is_inside else own.host
+            replies.append(torch.cat(sent if hop.is_gather else [x.chunk(len(sent))[index] for x in sent]))
+        requests = [send(steps, reply) for steps, reply in zip(generators, replies, strict=True)]
+        requests = [request for request in requests if request is not None]
+
+
+def send(steps, reply):
+    try:
+        return steps.send(reply)
+    except StopIteration:
+        return None
+
+
+def build_reducer(code, position, has_triton, shapes=SHAPES):
+    reduction._get_quantizer.cache_clear()
+    with patch.object(fused, "DEVICE_TYPES", ("cpu",) if has_triton else ()):
+        reducer = reduction.QuantizedReducer(shapes, build_format(code), position, CPU)
+    assert bool(reducer._tables) == has_triton
+    return reducer
+
+
+def check_workers(code, hosts, inside, dtype, step):
+    """The last worker lacks Triton. A gradient is every ``step``-th element of a misaligned buffer."""
+    places = product(range(hosts), range(inside))
+    positions = [WorkerPosition(host, hosts, local=local, workers_per_host=inside) for host, local in places]
+    reducers = [build_reducer(code, own, own is not positions[-1]) for own in positions]
+    missing = dict.fromkeys(SHAPES, 0.0)
+    for _ in range(2):
+        buffers = {
+            name: torch.randn(len(positions), 2 + step * math.prod(shape)).to(dtype)
+            for name, shape in SHAPES.items()
+        }
+        edges = {name: x[:, [0, -1]].clone() for name, x in buffers.items()}
+        views = {name: x[:, 1:-1:step] for name, x in buffers.items()}
+        missing = {name: missing[name] + x.double().sum(0) for name, x in views.items()}
+        for chunk in reducers[0].chunks:
+            generators = [
+                reducer.iter_all_reduce_collectives(chunk, {name: x[k] for name, x in views.items()})
+                for k, reducer in enumerate(reducers)
+            ]
+            run_collectives(generators, positions)
+        for name, x in views.items():
+            assert torch.equal(x, x[:1].expand_as(x)) and torch.equal(buffers[name][:, [0, -1]], edges[name])
+            missing[name] -= x.double().sum(0)
+    for name, rest in missing.items():
+        residuals = sum(reducer.copy_residuals()[name] for reducer in reducers).double()
+        torch.testing.assert_close(residuals, rest, rtol=0, atol=100 * torch.finfo(dtype).eps)
+
+
+def check_a_wrong_kernel_is_not_used():
+    decode_into = fused.FusedQuantizer.decode_into
+    with (
+        patch.object(fused.FusedQuantizer, "decode_into", lambda *args: decode_into(*args[:-1], 2.0)),
+        patch.object(fused, "warn_once") as warn,
+    ):
+        assert fused.fuse(build_format("int4"), 8, 16, CPU) is None
+    assert "disagree" in warn.call_args.args[0]
+    assert fused.fuse(build_format("int4"), 8, 16, CPU) is None
+    fused._failed_devices.clear()
+
+
+def interpret():
+    torch.manual_seed(0)
+    fused.DEVICE_TYPES = ("cpu",)
+    check_a_wrong_kernel_is_not_used()
+    for bits, (height, width) in product((4, 8), [(2, 2), (38, 26), (70, 300), (1030, 6), (4, 1100)]):
+        check_tiles(bits, height, width)
+    check_workers("int4", 2, 1, torch.float32, 1)
+    check_workers("int4", 2, 1, torch.float32, 2)
+    check_workers("int4", 2, 3, torch.float32, 1)
+    check_workers("int4", 3, 2, torch.float32, 1)
+    check_workers("int8", 2, 1, torch.float16, 1)
+    check_workers("int8", 3, 1, torch.float32, 1)
+
+
+class RecordOperations(TorchDispatchMode):
+    def __init__(self):
+        super().__init__()
+        self.elements = Counter()
+
+    def __torch_dispatch__(self, operation, types, args=(), kwargs=None):
+        name = operation.overloadpacket.__name__
+        if not (operation.is_view or "empty" in name):
+            self.elements[name] += args[0].numel()
+        return operation(*args, **kwargs or {})
+
+
+def count_a_chunks_work():
+    """Between two hosts, torch touches only a chunk's scales, and Triton is launched four times."""
+    reducer = build_reducer("int4", WorkerPosition(0, 2), True, {"w": (256, 256)})
+    (chunk,) = reducer.chunks
+    gradients = {"w": torch.randn(256 * 256)}
+    message = torch.zeros(2 * chunk.shape[0], chunk.message_bits // 8 // chunk.shape[0], dtype=torch.int8)
+    launches = []
+    kind = type(integer_kernels.round_strips)
+    with patch.object(kind, "run", lambda *_, **__: launches.append(1)), RecordOperations() as record:
+        steps = reducer.iter_all_reduce_collectives(chunk, gradients)
+        next(steps)
+        assert send(steps, message) is None
+    assert len(launches) == 4
+    assert record.elements == {"sum": len(message) * sum(chunk.shape[1:]), "add_": 1}, record.elements
+
+
+def compile_for_gpus():
+    compiled = []
+    run = triton.JITFunction.run
+
+    def only_compile(kernel, *args, warmup, **options):
+        compiled.append(run(kernel, *args, warmup=True, **options))
+
+    patch.object(triton.JITFunction, "run", only_compile).start()
+    cases = [
+        (90, 4, torch.float32, 256, 512),
+        (90, 8, torch.bfloat16, 342, 384),
+        (80, 4, torch.bfloat16, 16, 8192),
+        (80, 4, torch.float16, 2050, 18),
+        (80, 8, torch.float32, 16, 512),  # a single strip
+    ]
+    for capability, bits, dtype, height, width in cases:
+        driver = SimpleNamespace(
+            get_current_target=lambda capability=capability: GPUTarget("cuda", capability, 32),
+            get_current_device=lambda capability=capability: capability,
+            get_current_stream=lambda _: 0,
+        )
+        triton.runtime.driver.set_active(driver)
+        quantizer = fused.FusedQuantizer(bits, height, width)
+        chunk = GradientChunk((GradientRowRange("", 0, height, width),), (1, height, width), None)
+        located = TileTable(chunk, CPU).locate({"": torch.zeros(height * width, dtype=dtype)})
+        residual = torch.zeros(1, height, width)
+        for tiles in (located, Tiles([torch.zeros_like(residual)])):
+            compiled.clear()
+            message = quantizer.encode(tiles, residual)
+            quantizer.decode_into(tiles, [message] * (2 if tiles.table is not None else 1), 0.5, 1.0)
+            for kernel in compiled:
+                check_assembly(kernel, is_aligned=width % 16 == 0)
+            if tiles.tensors[0].dtype == torch.bfloat16:  # which the interpreter would truncate
+                assert "cvt.rn.bf16" in compiled[-1].asm["ptx"]
+
+
+def check_assembly(kernel, is_aligned):
+    with NamedTemporaryFile() as file:
+        Path(file.name).write_bytes(kernel.asm["cubin"])
+        command = [triton.knobs.nvidia.cuobjdump.path, "--dump-resource-usage", file.name]
+        usage = subprocess.run(command, capture_output=True, text=True, check=True).stdout
+    assert "STACK:0 " in usage, f"{kernel.name} spills registers: {usage}"
+    assert ".f64" not in kernel.asm["ptx"], "float64 is slow on most GPUs"
+    if is_aligned and kernel.name != "choose_scales":
+        accesses = re.findall(r"(?:ld|st)\.global\S*", kernel.asm["ptx"])
+        assert any(".v4.b32" in access for access in accesses), (kernel.name, set(accesses))
+
+
+if __name__ == "__main__":
+    for name in sys.argv[1:]:
+        globals()[name]()
