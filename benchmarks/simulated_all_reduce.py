@@ -20,12 +20,16 @@ class SimulatedAllReduce:
     Args:
         code: the format, as for ``QuantizedAllReduce``.
         parameters: named tensors ``[W, *shape]``, in the model's order.
+        residual_dtype: to which the residuals are rounded after each step, as a GPU's kernels do.
 
     Attributes:
         workers: each worker's :class:`QuantizedReducer`.
     """
 
-    def __init__(self, code: str, parameters: Iterable[tuple[str, Tensor]]) -> None:
+    def __init__(
+        self, code: str, parameters: Iterable[tuple[str, Tensor]], residual_dtype: torch.dtype | None = None
+    ) -> None:
+        self._residual_dtype = residual_dtype
         named = list(parameters)[::-1]
         shapes = {name: tensor.shape[1:] for name, tensor in named}
         like = named[0][1]
@@ -52,6 +56,9 @@ class SimulatedAllReduce:
         for worker in self.workers:
             worker.finish_step(worker.checksum)
             worker.turn += 1
+            if self._residual_dtype:
+                for residual in worker._residuals.values():
+                    residual.write(residual.read().to(self._residual_dtype))
 
 
 def simulate_collectives(workers: Sequence[Steps]) -> None:

@@ -16,11 +16,13 @@ batch. The best of --rates is that of one machine with AdamW, on the first seed.
     bf16               a tenth, with weights, gradients and moments in bfloat16, and passes in float32
     large              150 steps of 4,096 tokens, at the best of --large_rates; only for `tune`
 
---methods (all but the first five get the period at which a machine sends --bits per parameter and step):
+--methods (all but the first seven get the period at which a machine sends --bits per parameter and step):
     half_batch         one machine with half of each batch
     nesterov           one machine with the horizon `short` and no window: Adam with that rule's momentum
     split              one AdamW with `averaging=split`; its bits are those that a step waits for
     subbit             one AdamW with `averaging=subbit(32)`
+    int4               one AdamW with `averaging=int4`
+    int4_gpu           the same with residuals in bf16, as a GPU keeps them
     gossip             AccumAdam on `aer`, with one worker on each machine
     stream             AccumAdam with streamed gossip, as `launch --optim accumadam` runs it
     stream_adamw       the same with AdamW
@@ -77,13 +79,14 @@ from hf_decentral.optimizers import (
 from hf_decentral.optimizers.accum_adam import TrainerAccumAdam
 from hf_decentral.sync.allreduce.look_ahead import LookAhead
 from hf_decentral.sync.codecs.gradients.formats import resolve_look_ahead_setting
+from hf_decentral.sync.codecs.gradients.fused import RESIDUAL_DTYPE
 from hf_decentral.sync.gossip import averaged, decentralize, gossip
 from hf_decentral.sync.gossip.averaging.base import StreamSchedule
 from hf_decentral.sync.gossip.norms import RecentSteps
 from hf_decentral.sync.transport import InMemoryTransport
 
 ONE_MACHINE = ("half_batch", "nesterov")
-COMPRESSED = ("split", "subbit")
+COMPRESSED = ("split", "subbit", "int4", "int4_gpu")
 UNPACED = (*ONE_MACHINE, *COMPRESSED, "gossip")  # they have no period
 METHODS = (*UNPACED, "stream", "stream_adamw", "streaming_diloco", "sparseloco")
 WITH_ACCUMADAM = ("gossip", "stream")
@@ -153,8 +156,8 @@ def build_optimizer(run: Run, replicas: nn.ParameterList) -> torch.optim.Optimiz
         optimizer = TrainerAccumAdam(replicas, accum=1, horizon=SHORT, **settings)
     else:
         optimizer = torch.optim.AdamW(replicas, fused=True, **settings)
-    if run.method in COMPRESSED:
-        LookAhead(optimizer, resolve_look_ahead_setting(run.method, None))
+    if run.method in COMPRESSED and (look_ahead := resolve_look_ahead_setting(run.method, None)):
+        LookAhead(optimizer, look_ahead)
     if run.optimizers == 1:
         return optimizer
     transport = InMemoryTransport(run.machines)
@@ -217,7 +220,10 @@ def train(task: Task, run: Run, seed: int) -> dict[str, float]:
     named = {name: p for name, p in model.named_parameters() if p.requires_grad}
     params = list(named.values())
     stacked = ((name, p.expand(run.machines, *p.shape)) for name, p in named.items())
-    all_reduce = SimulatedAllReduce(run.method, stacked) if run.method in COMPRESSED else None
+    all_reduce = None
+    if run.method in COMPRESSED:
+        code = run.method.removesuffix("_gpu")
+        all_reduce = SimulatedAllReduce(code, stacked, None if code == run.method else RESIDUAL_DTYPE)
     replicas = nn.ParameterList(torch.stack([p.detach().to(run.dtype)] * run.optimizers) for p in params)
     optimizer = build_optimizer(run, replicas)
     schedule = transformers.get_linear_schedule_with_warmup(optimizer, max(10, run.steps // 20), run.steps)

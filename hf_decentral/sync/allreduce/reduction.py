@@ -35,7 +35,7 @@ from hf_decentral.sync.allreduce.small_models import ChunkOptions, join_small_ch
 from hf_decentral.sync.codecs.gradients import tiles as tiling
 from hf_decentral.sync.codecs.gradients.compiling import CompilableQuantizer
 from hf_decentral.sync.codecs.gradients.formats import count_hops_between_hosts
-from hf_decentral.sync.codecs.gradients.fused import FusedQuantizer, fuse
+from hf_decentral.sync.codecs.gradients.fused import RESIDUAL_DTYPE, FusedQuantizer, fuse
 from hf_decentral.sync.codecs.gradients.narrow import NarrowQuantizer
 from hf_decentral.sync.codecs.gradients.quantizer import IntegerFormat
 from hf_decentral.sync.codecs.gradients.split import SplitQuantizer
@@ -142,9 +142,9 @@ class QuantizedReducer:
 
     def _make_residual(self, chunk: GradientChunk) -> Residual:
         shape = (self._position.hosts, chunk.shape[0] // self._workers, *chunk.shape[1:])
-        if self.offloads:
-            return OffloadedResidual(shape, self.checksum)
-        return Residual(self.checksum.new_zeros(shape))
+        is_fused = isinstance(self._quantizers[chunk], FusedQuantizer)
+        like = self.checksum.to(RESIDUAL_DTYPE) if is_fused else self.checksum
+        return OffloadedResidual(shape, like) if self.offloads else Residual(like.new_zeros(shape))
 
     def _make_state(self, chunk: GradientChunk) -> dict[str, Tensor]:
         residual = self._residuals[chunk].read()
@@ -308,7 +308,7 @@ class QuantizedReducer:
         """Return a flat copy of each gradient's error-feedback residual by name, and the format's state."""
         flat = {name: make_zeros(size, self._state_device) for name, size in self.sizes.items()}
         for chunk, residual in self._residuals.items():
-            shards = residual.read().to(self._state_device)
+            shards = residual.read().to(self._state_device).float()
             if self._position.workers_per_host == 1:  # all rows are this worker's
                 chunk.unpack_from_tiles(self._swap_own_and_last_shard(shards), flat)
             else:

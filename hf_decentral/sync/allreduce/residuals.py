@@ -1,6 +1,6 @@
 """Keep a chunk's residual on its device, or in the host's memory while a GPU does not work on it.
 
-A residual is as large as a float32 gradient, and DDP has none. Offloaded, it crosses the bus to the GPU and
+A residual has as many elements as a gradient, and DDP has none. Offloaded, it crosses the bus to the GPU and
 back for each message that changes it, and to the GPU once more for the signs of ``split``. No message waits
 for the way back. A GPU with room spares all of that (residual_cache.py). The arithmetic is always the same.
 """

@@ -39,14 +39,15 @@ def check_tiles(bits, height, width):
     tiles = draw(4, height, width)
     tiles[1, 1], tiles[1, :, 0], tiles[2] = 0, 0, 0
     before = torch.stack([tiles[0] / 200, 0 * tiles[1], tiles[0], 50 * tiles[3]])
-    residual, expected_residual = before.clone(), before.clone()
+    before = before.bfloat16().float()
+    residual, expected_residual = before.bfloat16(), before.clone()
     message = ours.encode(tiles, residual)
     expected = twin.encode(tiles.clone(), expected_residual)
 
     decoded = twin.decode(message)
     kept = before * torch.tensor([1, 1, 1, 0]).view(4, 1, 1)
-    torch.testing.assert_close(decoded + residual, tiles + kept, rtol=1e-6, atol=0)
-    assert not decoded[tiles == 0].any() and torch.equal(residual[2], before[2])
+    torch.testing.assert_close(residual.float(), tiles + kept - decoded, rtol=2**-7, atol=0)
+    assert not decoded[tiles == 0].any() and torch.equal(residual[2].float(), before[2])
     assert (message != expected).float().mean() < 0.01
     assert torch.equal(ours.decode(message, 1 / 3), twin.decode(message, 1 / 3))
     assert torch.equal(
@@ -55,7 +56,7 @@ def check_tiles(bits, height, width):
 
     for value in (math.nan, math.inf, -math.inf):
         tiles[0, -1, -1] = value
-        message = ours.encode(tiles, torch.zeros_like(tiles))
+        message = ours.encode(tiles, torch.zeros_like(residual))
         assert ours.view_scales(message).isfinite().all(1).tolist() == [False, True, True, True]
         assert ours.decode(message).isfinite().flatten(1).all(1).tolist() == [False, True, True, True]
 
@@ -118,7 +119,15 @@ def check_workers(code, hosts, inside, dtype, step):
             missing[name] -= x.double().sum(0)
     for name, rest in missing.items():
         residuals = sum(reducer.copy_residuals()[name] for reducer in reducers).double()
-        torch.testing.assert_close(residuals, rest, rtol=0, atol=100 * torch.finfo(dtype).eps)
+        # The interpreter truncates a residual to bf16 in each step.
+        lost = (residuals - rest).norm()
+        assert lost < 0.02 * rest.norm() + 10 * torch.finfo(dtype).eps * len(rest) ** 0.5, name
+
+    saved = reducers[0].copy_residuals()
+    for has_triton in (True, False):
+        resumed = build_reducer(code, positions[0], has_triton)
+        assert not resumed.load_residuals(saved)
+        torch.testing.assert_close(resumed.copy_residuals(), saved, rtol=0, atol=0)
 
 
 def check_a_wrong_kernel_is_not_used():
@@ -200,8 +209,8 @@ def compile_for_gpus():
         quantizer = fused.FusedQuantizer(bits, height, width)
         chunk = GradientChunk((GradientRowRange("", 0, height, width),), (1, height, width), None)
         located = TileTable(chunk, CPU).locate({"": torch.zeros(height * width, dtype=dtype)})
-        residual = torch.zeros(1, height, width)
-        for tiles in (located, Tiles([torch.zeros_like(residual)])):
+        residual = torch.zeros(1, height, width, dtype=fused.RESIDUAL_DTYPE)
+        for tiles in (located, Tiles([torch.zeros(1, height, width)])):
             compiled.clear()
             message = quantizer.encode(tiles, residual)
             quantizer.decode_into(tiles, [message] * (2 if tiles.table is not None else 1), 0.5, 1.0)

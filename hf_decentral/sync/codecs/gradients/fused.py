@@ -20,6 +20,8 @@ from hf_decentral.sync.codecs.gradients.tiles import GradientChunk, GradientRowR
 from hf_decentral.utils.log import warn_once
 
 DEVICE_TYPES = ("cuda",)
+RESIDUAL_DTYPE = torch.bfloat16
+"""A residual is at most half a quantization step, so rounding it loses about a thousandth of one."""
 _STRIP_ELEMENTS = 1 << 13  # what a program's registers hold; also the widest tile
 _MOST_STRIPS = (1 << 16) - 1  # CUDA's limit for a grid's second axis
 # A decoded product is exact, so a fused multiply-add gives the twin's bits.
@@ -53,7 +55,8 @@ class FusedQuantizer:
         place = source.tensors[0], source.table, source.addresses
         count, height, width = residual.shape
         strips = math.ceil(height / self._rows)
-        maxima = [residual.new_empty(count, 2 * size) for size in (height, strips * width, strips)]
+        sizes = height, strips * width, strips
+        maxima = [residual.new_empty(count, 2 * size, dtype=torch.float32) for size in sizes]
         keeps = residual.new_empty(count, dtype=torch.int32)
         message = residual.new_empty(count, self._message_bytes, dtype=torch.int8)
         output = keeps, message, self._message_bytes, height, width
@@ -121,8 +124,8 @@ def fuse(fmt: IntegerFormat, height: int, width: int, device: torch.device) -> F
 def _matches_twin(
     fused: FusedQuantizer, fmt: IntegerFormat, height: int, width: int, device: torch.device
 ) -> bool:
-    """Send a matrix whose last tile is padded. Return whether it decodes to the twin's bits, nothing is
-    lost, and the error is about as small.
+    """Send a matrix whose last tile is padded. Return whether it decodes to the twin's bits, and its error
+    is kept and about as small.
     """
     twin = Quantizer(fmt.bits, height, width)
     chunk = GradientChunk((GradientRowRange("", 0, 2 * height - 1, width),), (2, height, width), fmt)
@@ -136,12 +139,14 @@ def _matches_twin(
     residual = torch.zeros_like(tiles)
     twin.encode(tiles, residual)
     largest_norm = 1.05 * residual.norm()
-    message = fused.encode(located, residual.zero_())
-    is_small = bool(residual.norm() <= largest_norm)
-    lost = residual.add_(twin.decode(message)).sub_(tiles).abs_().max()
+    residual = torch.zeros_like(tiles, dtype=RESIDUAL_DTYPE)
+    message = fused.encode(located, residual)
+    error = tiles - twin.decode(message)
+    is_small = bool(error.norm() <= largest_norm)
+    is_kept = torch.allclose(residual.float(), error, rtol=torch.finfo(RESIDUAL_DTYPE).eps, atol=1e-6)
 
     pair = message, message.flip(0)
     expected = {"": torch.empty_like(flat[""])}
     chunk.unpack_from_tiles(twin.decode_mean(*pair), expected)
     fused.decode_into(located, pair, 0.5, 1.0)
-    return is_small and bool(lost < 1e-5) and torch.equal(flat[""], expected[""])
+    return is_small and is_kept and torch.equal(flat[""], expected[""])

@@ -100,7 +100,7 @@ def measure_strips(
     pointers, is_inside = _locate(values, table, addresses, rows, columns, height, width, ALIGNED)
     gradient = tl.load(pointers, is_inside, other=0.0).to(tl.float32)
     pointers, is_inside = _locate(residual, None, None, rows, columns, height, width, False)
-    error = tl.load(pointers, is_inside, other=0.0)
+    error = tl.load(pointers, is_inside, other=0.0).to(tl.float32)
 
     tl.store(strip_maxima + 2 * strip + 1, tl.max(_find_magnitudes(error)))
     for keeps in tl.static_range(2):
@@ -184,7 +184,7 @@ def round_strips(
         pointers, is_inside = _locate(values, table, addresses, rows, columns, height, width, ALIGNED)
         total = tl.load(pointers, is_inside & has_word, other=0.0).to(tl.float32)
         errors, _ = _locate(residual, None, None, rows, columns, height, width, False)
-        total += tl.where(keeps, tl.load(errors, has_word, other=0.0), 0.0)
+        total += tl.where(keeps, tl.load(errors, has_word, other=0.0).to(tl.float32), 0.0)
         integers = tl.floor(total * (1 / of_rows) * (1 / of_columns) + 0.5)
         integers = tl.where(integers == integers, integers, 0.0)  # the row's scale shows the overflow
         tl.store(errors, total - integers * of_columns * of_rows, has_word)
