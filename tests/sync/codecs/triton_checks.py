@@ -32,6 +32,10 @@ def draw(*shape):
     return torch.randn(shape) * torch.logspace(-8, 4, shape[-2])[:, None] * torch.logspace(-3, 0, shape[-1])
 
 
+def have_equal_bits(first, second):
+    return torch.equal(first, second) and torch.equal(first.signbit(), second.signbit())
+
+
 def check_tiles(bits, height, width):
     """Four tiles: an ordinary one, one with zeros, an unused one, and one after a spike."""
     ours = fused.fuse(build_format(f"int{bits}"), height, width, CPU)
@@ -49,8 +53,8 @@ def check_tiles(bits, height, width):
     torch.testing.assert_close(residual.float(), tiles + kept - decoded, rtol=2**-7, atol=0)
     assert not decoded[tiles == 0].any() and torch.equal(residual[2].float(), before[2])
     assert (message != expected).float().mean() < 0.01
-    assert torch.equal(ours.decode(message, 1 / 3), twin.decode(message, 1 / 3))
-    assert torch.equal(
+    assert have_equal_bits(ours.decode(message, 1 / 3), twin.decode(message, 1 / 3))
+    assert have_equal_bits(
         ours.decode_mean(message, expected.flip(0)), twin.decode_mean(message, expected.flip(0))
     )
 
@@ -115,7 +119,9 @@ def check_workers(code, hosts, inside, dtype, step):
             ]
             run_collectives(generators, positions)
         for name, x in views.items():
-            assert torch.equal(x, x[:1].expand_as(x)) and torch.equal(buffers[name][:, [0, -1]], edges[name])
+            assert have_equal_bits(x, x[:1].expand_as(x)) and torch.equal(
+                buffers[name][:, [0, -1]], edges[name]
+            )
             missing[name] -= x.double().sum(0)
     for name, rest in missing.items():
         residuals = sum(reducer.copy_residuals()[name] for reducer in reducers).double()

@@ -124,29 +124,34 @@ def fuse(fmt: IntegerFormat, height: int, width: int, device: torch.device) -> F
 def _matches_twin(
     fused: FusedQuantizer, fmt: IntegerFormat, height: int, width: int, device: torch.device
 ) -> bool:
-    """Send a matrix whose last tile is padded. Return whether it decodes to the twin's bits, and its error
-    is kept and about as small.
+    """Send a matrix whose last tile is padded, both from where it lies and packed. Return whether its error
+    is kept and about as small as the twin's, and one or two messages decode to the twin's bits.
     """
     twin = Quantizer(fmt.bits, height, width)
     chunk = GradientChunk((GradientRowRange("", 0, 2 * height - 1, width),), (2, height, width), fmt)
     draw = torch.Generator(device).manual_seed(0)
-    flat = {"": torch.randn((2 * height - 1) * width, generator=draw, dtype=torch.float32, device=device)}
-    tiles = chunk.pack_into_tiles(flat, torch.float32)
-    located = TileTable(chunk, device).locate(flat)
+    matrix = torch.randn((2 * height - 1) * width, generator=draw, dtype=torch.float32, device=device)
+    tiles = chunk.pack_into_tiles({"": matrix}, torch.float32)
+    located = TileTable(chunk, device).locate({"": matrix})
     if located is None:
         return False
 
-    residual = torch.zeros_like(tiles)
-    twin.encode(tiles, residual)
-    largest_norm = 1.05 * residual.norm()
-    residual = torch.zeros_like(tiles, dtype=RESIDUAL_DTYPE)
-    message = fused.encode(located, residual)
-    error = tiles - twin.decode(message)
-    is_small = bool(error.norm() <= largest_norm)
-    is_kept = torch.allclose(residual.float(), error, rtol=torch.finfo(RESIDUAL_DTYPE).eps, atol=1e-6)
+    twin_residual = torch.zeros_like(tiles)
+    twin.encode(tiles, twin_residual)
+    checks = []
+    for source in (located, tiles):
+        residual = torch.zeros_like(tiles, dtype=RESIDUAL_DTYPE)
+        message = fused.encode(source, residual)
+        error = tiles - twin.decode(message)
+        checks.append(bool(error.norm() <= 1.05 * twin_residual.norm()))
+        checks.append(torch.allclose(residual.float(), error, torch.finfo(RESIDUAL_DTYPE).eps, atol=1e-6))
 
     pair = message, message.flip(0)
-    expected = {"": torch.empty_like(flat[""])}
-    chunk.unpack_from_tiles(twin.decode_mean(*pair), expected)
-    fused.decode_into(located, pair, 0.5, 1.0)
-    return is_small and is_kept and torch.equal(flat[""], expected[""])
+    expected = torch.empty_like(matrix)
+    cases = (pair, 0.5, twin.decode_mean(*pair)), ([message], 1 / 3, twin.decode(message, 1 / 3))
+    for messages, weight, decoded in cases:
+        chunk.unpack_from_tiles(decoded, {"": expected})
+        fused.decode_into(located, messages, weight, 1.0)
+        checks.append(torch.equal(matrix.view(torch.int32), expected.view(torch.int32)))
+    checks.append(torch.equal(fused.decode(message), twin.decode(message)))
+    return all(checks)

@@ -132,7 +132,7 @@ def choose_scales(
     tile = tl.program_id(0).to(tl.int64)
     gradient = 0.0
     error = 0.0
-    for strip in range(strips):
+    for strip in range(0, strips, 1):  # Triton 3.5 needs all three arguments on Python 3.14.
         gradient = tl.maximum(gradient, tl.load(strip_maxima + 2 * (tile * strips + strip)))
         error = tl.maximum(error, tl.load(strip_maxima + 2 * (tile * strips + strip) + 1))
     is_unused = gradient == 0
@@ -142,7 +142,7 @@ def choose_scales(
     lines = tl.program_id(1) * BLOCK + tl.arange(0, BLOCK)
     of_rows = tl.load(row_maxima + (2 * tile + keeps) * height + lines, lines < height, other=0.0)
     of_columns = tl.zeros((BLOCK,), tl.float32)
-    for strip in range(strips):
+    for strip in range(0, strips, 1):
         start = column_maxima + (2 * (tile * strips + strip) + keeps) * width
         of_columns = tl.maximum(of_columns, tl.load(start + lines, lines < width, other=0.0))
     of_columns = tl.maximum(of_columns / LEVELS, _SMALLEST_COLUMN)
@@ -208,12 +208,14 @@ def _decode(
     has_word = (word_rows < word_height)[:, None] & (columns < width)[None, :]
     start = message + 2 * (height + width)
     integers = tl.load(start + word_rows[:, None] * width + columns[None, :], has_word, other=0).to(tl.int32)
-    if PER_BYTE == 2:
-        high = (integers + 8) >> 4
-        integers = high if HALF else integers - 16 * high
+    high = (integers + 8) >> 4
+    if HALF:  # The twin rounds a quotient, whose zero has the byte's sign.
+        values = tl.abs(high).to(tl.float32) * tl.where(integers < 0, -1.0, 1.0)
+    else:
+        values = (integers - 16 * high if PER_BYTE == 2 else integers).to(tl.float32)
     of_rows = _load_scales(message, word_rows + HALF * word_height, word_rows < word_height) * weight
     of_columns = _load_scales(message, height + columns, columns < width)
-    return integers.to(tl.float32) * of_columns[None, :] * of_rows[:, None]
+    return values * of_columns[None, :] * of_rows[:, None]
 
 
 @triton.jit

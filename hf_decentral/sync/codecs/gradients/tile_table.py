@@ -33,7 +33,7 @@ class Tiles(NamedTuple):
 
 class TileTable:
     """Has a row for each tile: its gradient's index, its offset and row stride there, and its used height
-    and width. The addresses are read in each step, since gradients may be allocated anew.
+    and width. The addresses are read in each step, since a gradient may get new memory.
     """
 
     def __init__(self, chunk: GradientChunk, device: torch.device) -> None:
@@ -65,6 +65,6 @@ class TileTable:
             return None
         addresses = [x.data_ptr() for x in tensors]
         is_aligned = self._has_aligned_widths and not any(address % _ALIGNMENT for address in addresses)
-        # The host need not wait for a copy from pinned memory.
-        on_host = torch.tensor(addresses, dtype=torch.int64, device="cpu", pin_memory=self._table.is_cuda)
+        # CUDA queues a copy of up to 64 kB without waiting for the device, also from unpinned memory.
+        on_host = torch.tensor(addresses, dtype=torch.int64, device="cpu")
         return Tiles(tensors, self._table, on_host.to(device, non_blocking=True), is_aligned)
