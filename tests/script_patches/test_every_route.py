@@ -228,9 +228,10 @@ def check_a_lone_writer_saves_wherever_the_others_wait(folder):
     for name, wait in waits.items():
         loop = Loop()
         loop.train(loop.batches)
+        rounds.print_notice_once.cache_clear()
         with (
             patch.object(rounds, "_BLOCKED_SECONDS", 60 if name == "barrier" else 0.1),
-            patch.object(rounds, "print_notice_once") as notice,
+            patch("hf_decentral.utils.log.print_status") as notice,
         ):
             began = time.monotonic()
             if dist.get_rank() == 0:
@@ -241,7 +242,7 @@ def check_a_lone_writer_saves_wherever_the_others_wait(folder):
             assert time.monotonic() - began < 30
             dist.barrier()
         if name != "broadcast":
-            assert notice.called == (name == "file" and dist.get_rank() == 1)
+            assert notice.call_count == (name == "file" and dist.get_rank() == 1)
 
 
 def wait_for_file(path):
