@@ -10,7 +10,7 @@ from torch import Tensor
 
 from hf_decentral.sync.allreduce.reduction import QuantizedReducer
 from hf_decentral.sync.codecs.gradients.formats import build_format, count_messages
-from hf_decentral.sync.transport.collectives import Steps, WorkerPosition
+from hf_decentral.sync.transport.collectives import CollectiveKind, Steps, WorkerPosition
 
 
 class SimulatedAllReduce:
@@ -61,15 +61,25 @@ class SimulatedAllReduce:
                     residual.write(residual.read().to(self._residual_dtype))
 
 
-def simulate_collectives(workers: Sequence[Steps]) -> None:
-    """Simulate a reduction in this process: advance every worker's generator of collectives in lockstep,
-    treating each worker as a separate host.
+def simulate_collectives(workers: Sequence[Steps], workers_per_host: int = 1) -> None:
+    """Simulate a reduction in this process: advance every worker's generator of collectives in lockstep.
+
+    Args:
+        workers: host by host.
     """
     requests = [next(steps) for steps in workers]
     while requests:
-        sent = torch.stack([request.tensor for request in requests])  # [senders, rows, ...]
-        arrived = [sent] * len(workers) if requests[0].hop.is_gather else sent.chunk(len(workers), 1)
+        hop = requests[0].hop
+        sent = [request.tensor.clone() for request in requests]  # a worker that continues may overwrite it
         requests = []
-        for steps, received in zip(workers, arrived, strict=True):
+        for rank, steps in enumerate(workers):
+            host, local = divmod(rank, workers_per_host)
+            if hop in (CollectiveKind.SCATTER_INSIDE, CollectiveKind.GATHER_INSIDE):
+                peers = sent[rank - local : rank - local + workers_per_host]
+                place = local
+            else:
+                peers = sent[local::workers_per_host]
+                place = host
+            received = peers if hop.is_gather else [x.chunk(len(peers))[place] for x in peers]
             with suppress(StopIteration):
-                requests.append(steps.send(received.flatten(0, 1).contiguous()))
+                requests.append(steps.send(torch.cat(received)))

@@ -11,18 +11,20 @@ from tempfile import NamedTemporaryFile
 from types import SimpleNamespace
 from unittest.mock import patch
 
+import pytest
 import torch
 import triton
 from torch.utils._python_dispatch import TorchDispatchMode
 from triton.backends.compiler import GPUTarget
 
+from benchmarks.simulated_all_reduce import simulate_collectives
 from hf_decentral.sync.allreduce import reduction
 from hf_decentral.sync.codecs.gradients import fused, integer_kernels
 from hf_decentral.sync.codecs.gradients.formats import build_format
 from hf_decentral.sync.codecs.gradients.quantizer import Quantizer
 from hf_decentral.sync.codecs.gradients.tile_table import Tiles, TileTable
 from hf_decentral.sync.codecs.gradients.tiles import GradientChunk, GradientRowRange
-from hf_decentral.sync.transport.collectives import CollectiveKind, WorkerPosition
+from hf_decentral.sync.transport.collectives import WorkerPosition
 
 CPU = torch.device("cpu")
 SHAPES = {"odd": (37, 75), "wide": (32, 160), "convolution": (16, 8, 3, 3), "bias": (9,)}
@@ -65,31 +67,6 @@ def check_tiles(bits, height, width):
         assert ours.decode(message).isfinite().flatten(1).all(1).tolist() == [False, True, True, True]
 
 
-def run_collectives(generators, positions):
-    requests = [next(steps) for steps in generators]
-    while requests:
-        hop = requests[0].hop
-        is_inside = hop in (CollectiveKind.SCATTER_INSIDE, CollectiveKind.GATHER_INSIDE)
-        replies = []
-        for own in positions:
-            sent = [
-                request.tensor
-                for request, other in zip(requests, positions, strict=True)
-                if (other.host == own.host if is_inside else other.local == own.local)
-            ]
-            index = own.local if is_inside else own.host
-            replies.append(torch.cat(sent if hop.is_gather else [x.chunk(len(sent))[index] for x in sent]))
-        requests = [send(steps, reply) for steps, reply in zip(generators, replies, strict=True)]
-        requests = [request for request in requests if request is not None]
-
-
-def send(steps, reply):
-    try:
-        return steps.send(reply)
-    except StopIteration:
-        return None
-
-
 def build_reducer(code, position, has_triton, shapes=SHAPES):
     reduction._get_quantizer.cache_clear()
     with patch.object(fused, "DEVICE_TYPES", ("cpu",) if has_triton else ()):
@@ -117,7 +94,7 @@ def check_workers(code, hosts, inside, dtype, step):
                 reducer.iter_all_reduce_collectives(chunk, {name: x[k] for name, x in views.items()})
                 for k, reducer in enumerate(reducers)
             ]
-            run_collectives(generators, positions)
+            simulate_collectives(generators, inside)
         for name, x in views.items():
             assert have_equal_bits(x, x[:1].expand_as(x)) and torch.equal(
                 buffers[name][:, [0, -1]], edges[name]
@@ -185,7 +162,8 @@ def count_a_chunks_work():
     with patch.object(kind, "run", lambda *_, **__: launches.append(1)), RecordOperations() as record:
         steps = reducer.iter_all_reduce_collectives(chunk, gradients)
         next(steps)
-        assert send(steps, message) is None
+        with pytest.raises(StopIteration):
+            steps.send(message)
     assert len(launches) == 4
     assert record.elements == {"sum": len(message) * sum(chunk.shape[1:]), "add_": 1}, record.elements
 
