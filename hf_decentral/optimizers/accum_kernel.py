@@ -28,6 +28,7 @@ from hf_decentral.optimizers.accum_formula import (
 from hf_decentral.optimizers.accum_rule import Operands, StepRule, get_kernel_device, view_flat
 from hf_decentral.optimizers.accum_sliced import step_in_slices
 from hf_decentral.sync.replicas.deferred import DeferredAverage
+from hf_decentral.utils.kernel_check import passes_check
 
 logger = logging.getLogger(__name__)
 
@@ -161,20 +162,17 @@ def _step(commits: bool, variant: _Variant, scalars: Tensor, *tensors: Tensor) -
 @cache
 def _compile_kernels(variant: _Variant) -> dict[bool, _Kernel] | None:
     """Return checked kernels by whether they commit a window, or None after one warning for the device."""
-    if variant.device in failures:
-        return None
     kernels = {}
-    try:
+
+    def matches_slices() -> bool:
         for commits in (False, True):
             rule = _CHECKED_RULE._replace(commits=commits, is_short=variant.is_short)
-            with torch.inference_mode(False), torch.no_grad():
-                kernels[commits] = _compile_step(variant, rule)
-                if not _measure_kernel_error(kernels[commits], variant, rule) <= 1:  # The error may be NaN.
-                    raise ArithmeticError("the compiled kernel disagrees with eager torch")
-    except Exception as error:  # a missing or broken compiler fails in many ways
-        reason = str(error).strip().partition("\n")[0]
-        failures[variant.device] = reason
-        logger.warning("AccumAdam steps without torch.compile, which is slower: %s", reason)
+            kernels[commits] = _compile_step(variant, rule)
+            if not _measure_kernel_error(kernels[commits], variant, rule) <= 1:  # The error may be NaN.
+                return False
+        return True
+
+    if not passes_check(matches_slices, variant.device, failures, "AccumAdam steps without torch.compile"):
         return None
     logger.info("AccumAdam has compiled and checked its kernel on %s.", variant.device)
     return kernels

@@ -65,10 +65,10 @@ def _encode(
     return message
 
 
-def decode_mean_with_residuals(
+def list_messages(
     quantizer: NarrowQuantizer, gradients: Tensor, residuals: Tensor, position: WorkerPosition
-) -> Tensor:
-    """Return the workers' mean of a chunk's gathered messages: those of its gradients and its residuals."""
+) -> list[Tensor]:
+    """Return a chunk's gathered messages by sender: first those of its gradients, then of its residuals."""
     # A residual far larger than its gradient would undo the clipping of a spike. All workers decide by the
     # same bytes.
     early = quantizer.view_scales(residuals)
@@ -76,9 +76,8 @@ def decode_mean_with_residuals(
     early.masked_fill_(early.amax(1, keepdim=True) > SPIKE * late.amax(1, keepdim=True), 0)
 
     senders = position.hosts if count_hops_between_hosts(position.hosts) == 1 else 1
-    messages = [
+    return [
         message.flatten(0, 1)
         for gathered in (gradients, residuals)
         for message in torch.unflatten(gathered, 0, (position.workers_per_host, senders, -1)).unbind(1)
     ]
-    return quantizer.decode_sum(messages, 1 / (position.hosts * position.workers_per_host))

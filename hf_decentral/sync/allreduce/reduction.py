@@ -36,8 +36,7 @@ from hf_decentral.sync.codecs.gradients import tiles as tiling
 from hf_decentral.sync.codecs.gradients.compiling import CompilableQuantizer
 from hf_decentral.sync.codecs.gradients.formats import count_hops_between_hosts
 from hf_decentral.sync.codecs.gradients.fused import RESIDUAL_DTYPE, FusedQuantizer, fuse
-from hf_decentral.sync.codecs.gradients.narrow import NarrowQuantizer
-from hf_decentral.sync.codecs.gradients.quantizer import IntegerFormat
+from hf_decentral.sync.codecs.gradients.narrow_format import NarrowFormat
 from hf_decentral.sync.codecs.gradients.split import SplitQuantizer
 from hf_decentral.sync.codecs.gradients.tile_table import Tiles, TileTable
 from hf_decentral.sync.codecs.gradients.tiles import GradientChunk, Shapes, TileFormat, TileQuantizer
@@ -51,8 +50,7 @@ _LARGEST_UNQUANTIZED = 1 << 22  # elements of a chunk; as many bytes as the larg
 
 @cache  # shared by all chunks of one shape, so that it is compiled and checked once
 def _get_quantizer(fmt: TileFormat, height: int, width: int, device: torch.device) -> TileQuantizer:
-    fused = fuse(fmt, height, width, device) if isinstance(fmt, IntegerFormat) else None
-    return fused or fmt.make_quantizer(height, width, device)
+    return fuse(fmt, height, width, device) or fmt.make_quantizer(height, width, device)
 
 
 @cache
@@ -122,7 +120,7 @@ class QuantizedReducer:
         self._tables = {
             chunk: TileTable(chunk, self.checksum.device)
             for chunk, quantizer in self._quantizers.items()
-            if isinstance(quantizer, FusedQuantizer) and not chunk.transposes_tall
+            if isinstance(quantizer, FusedQuantizer)
         }
         self._state_device = torch.device("cpu") if self.offloads else device
         self._residuals = {p: self._make_residual(p) for p in self._quantizers}
@@ -178,19 +176,23 @@ class QuantizedReducer:
         """Average one chunk of the gradients over the workers, as a generator that yields each collective to
         run and is sent its result.
         """
-        quantizer = self._quantizers.get(chunk)
+        quantizer: Any = self._quantizers.get(chunk)
         message = yield from self._gather_messages(chunk, gradients)
-        if isinstance(quantizer, FusedQuantizer) and (target := self._locate(chunk, gradients)):
-            if self._one_hop:
+        early = self._early.pop(chunk, None)
+        if early is not None:
+            messages = adapter_residuals.list_messages(quantizer, message, early, self._position)
+        if target := self._locate(chunk, gradients):
+            if early is not None:
+                quantizer.decode_into(target, messages, 1 / self._workers, 1.0)
+            elif self._one_hop:
                 quantizer.decode_into(target, self._split_by_host(message), 0.5, 2 / self._workers)
             else:
                 quantizer.decode_into(target, [message], 1 / self._workers, 1.0)
             return
         if signs := self._signs.pop(chunk, None):
             mean = signs.decode_mean(message)
-        elif isinstance(quantizer, NarrowQuantizer) and chunk in self._early:
-            early = self._early.pop(chunk)
-            mean = adapter_residuals.decode_mean_with_residuals(quantizer, message, early, self._position)
+        elif early is not None:
+            mean = quantizer.decode_sum(messages, 1 / self._workers)
         else:
             mean = self._decode_mean_over_workers(quantizer, message)
         chunk.unpack_from_tiles(mean, gradients)
@@ -198,11 +200,11 @@ class QuantizedReducer:
     def iter_residual_collectives(self, chunk: GradientChunk) -> Steps:
         """Send the residuals of one of :meth:`list_residual_chunks`. The next gradients' mean adds them."""
         members = (chunk,) if chunk in self._quantizers else chunk.members
-        quantizer = self._quantizers[members[0]]
+        quantizer: Any = self._quantizers[members[0]]
         if isinstance(quantizer, SplitQuantizer):
             signs = self._signs[chunk] = ResidualSigns(quantizer, self._position, self._one_hop)
             yield from signs.iter_collectives(self._residuals[chunk], self.checksum)
-        elif isinstance(quantizer, NarrowQuantizer):
+        elif isinstance(chunk.format, NarrowFormat):
             residuals = [self._residuals[member] for member in members]
             sent = adapter_residuals.exchange_residuals(quantizer, residuals, self._position, self.checksum)
             self._early.update(zip(members, (yield from sent), strict=True))

@@ -95,7 +95,7 @@ def test_below_4_bits_a_compiled_worker_decodes_the_bits_of_eager_ones(monkeypat
 
 @pytest.mark.parametrize("for_means", [False, True])
 def test_a_compiler_that_computes_something_else_is_not_used(monkeypatch, caplog, for_means):
-    monkeypatch.setattr(compiling, "_without_compiler", set())
+    monkeypatch.setattr(compiling, "failures", {})
     warn_once.cache_clear()
     monkeypatch.setattr(torch, "compile", lambda function, **_: lambda *args: 2 * function(*args))
     codec = Quantizer(4, 40, 24)

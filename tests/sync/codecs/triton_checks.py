@@ -1,21 +1,11 @@
-"""Checks of the Triton kernels that need a process of their own. The argument names one."""
+"""Checks of the kernels of `int4` and `int8`, which test_triton.py runs in a process of their own."""
 
 import math
-import re
-import subprocess
-import sys
-from collections import Counter
 from itertools import product
-from pathlib import Path
-from tempfile import NamedTemporaryFile
-from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
 import torch
-import triton
-from torch.utils._python_dispatch import TorchDispatchMode
-from triton.backends.compiler import GPUTarget
 
 from benchmarks.simulated_all_reduce import simulate_collectives
 from hf_decentral.sync.allreduce import reduction
@@ -25,6 +15,8 @@ from hf_decentral.sync.codecs.gradients.quantizer import Quantizer
 from hf_decentral.sync.codecs.gradients.tile_table import Tiles, TileTable
 from hf_decentral.sync.codecs.gradients.tiles import GradientChunk, GradientRowRange
 from hf_decentral.sync.transport.collectives import WorkerPosition
+from hf_decentral.utils import kernel_check
+from tests.sync.codecs.triton_tools import check_assembly, count_work, only_compile
 
 CPU = torch.device("cpu")
 SHAPES = {"odd": (37, 75), "wide": (32, 160), "convolution": (16, 8, 3, 3), "bias": (9,)}
@@ -69,7 +61,7 @@ def check_tiles(bits, height, width):
 
 def build_reducer(code, position, has_triton, shapes=SHAPES):
     reduction._get_quantizer.cache_clear()
-    with patch.object(fused, "DEVICE_TYPES", ("cpu",) if has_triton else ()):
+    with patch.object(kernel_check, "TRITON_DEVICE_TYPES", ("cpu",) if has_triton else ()):
         reducer = reduction.QuantizedReducer(shapes, build_format(code), position, CPU)
     assert bool(reducer._tables) == has_triton
     return reducer
@@ -114,20 +106,21 @@ def check_workers(code, hosts, inside, dtype, step):
 
 
 def check_a_wrong_kernel_is_not_used():
-    decode_into = fused.FusedQuantizer.decode_into
+    kind = integer_kernels.FusedIntegerQuantizer
+    decode_into = kind.decode_into
     with (
-        patch.object(fused.FusedQuantizer, "decode_into", lambda *args: decode_into(*args[:-1], 2.0)),
-        patch.object(fused, "warn_once") as warn,
+        patch.object(kind, "decode_into", lambda *args: decode_into(*args[:-1], 2.0)),
+        patch.object(kernel_check, "warn_once") as warn,
     ):
         assert fused.fuse(build_format("int4"), 8, 16, CPU) is None
     assert "disagree" in warn.call_args.args[0]
     assert fused.fuse(build_format("int4"), 8, 16, CPU) is None
-    fused._failed_devices.clear()
+    fused.failures.clear()
 
 
 def interpret():
     torch.manual_seed(0)
-    fused.DEVICE_TYPES = ("cpu",)
+    kernel_check.TRITON_DEVICE_TYPES = ("cpu",)
     check_a_wrong_kernel_is_not_used()
     for bits, (height, width) in product((4, 8), [(2, 2), (38, 26), (70, 300), (1030, 6), (4, 1100)]):
         check_tiles(bits, height, width)
@@ -139,43 +132,23 @@ def interpret():
     check_workers("int8", 3, 1, torch.float32, 1)
 
 
-class RecordOperations(TorchDispatchMode):
-    def __init__(self):
-        super().__init__()
-        self.elements = Counter()
-
-    def __torch_dispatch__(self, operation, types, args=(), kwargs=None):
-        name = operation.overloadpacket.__name__
-        if not (operation.is_view or "empty" in name):
-            self.elements[name] += args[0].numel()
-        return operation(*args, **kwargs or {})
-
-
 def count_a_chunks_work():
     """Between two hosts, torch touches only a chunk's scales, and Triton is launched four times."""
-    reducer = build_reducer("int4", WorkerPosition(0, 2), True, {"w": (256, 256)})
+    reducer = build_reducer("int4", WorkerPosition(0, 2), True, {"w": (256, 512)})
     (chunk,) = reducer.chunks
-    gradients = {"w": torch.randn(256 * 256)}
+    gradients = {"w": torch.randn(256 * 512)}
     message = torch.zeros(2 * chunk.shape[0], chunk.message_bits // 8 // chunk.shape[0], dtype=torch.int8)
-    launches = []
-    kind = type(integer_kernels.round_strips)
-    with patch.object(kind, "run", lambda *_, **__: launches.append(1)), RecordOperations() as record:
+    with count_work() as work:
         steps = reducer.iter_all_reduce_collectives(chunk, gradients)
         next(steps)
         with pytest.raises(StopIteration):
             steps.send(message)
-    assert len(launches) == 4
-    assert record.elements == {"sum": len(message) * sum(chunk.shape[1:]), "add_": 1}, record.elements
+    assert work.kernels.total() == 4
+    assert work.elements == {"sum": len(message) * sum(chunk.shape[1:]), "add_": 1}, work.elements
+    assert 19 < work.bytes.total() / len(gradients["w"]) < 22, work.bytes
 
 
 def compile_for_gpus():
-    compiled = []
-    run = triton.JITFunction.run
-
-    def only_compile(kernel, *args, warmup, **options):
-        compiled.append(run(kernel, *args, warmup=True, **options))
-
-    patch.object(triton.JITFunction, "run", only_compile).start()
     cases = [
         (90, 4, torch.float32, 256, 512),
         (90, 8, torch.bfloat16, 342, 384),
@@ -184,38 +157,15 @@ def compile_for_gpus():
         (80, 8, torch.float32, 16, 512),  # a single strip
     ]
     for capability, bits, dtype, height, width in cases:
-        driver = SimpleNamespace(
-            get_current_target=lambda capability=capability: GPUTarget("cuda", capability, 32),
-            get_current_device=lambda capability=capability: capability,
-            get_current_stream=lambda _: 0,
-        )
-        triton.runtime.driver.set_active(driver)
-        quantizer = fused.FusedQuantizer(bits, height, width)
+        quantizer = integer_kernels.FusedIntegerQuantizer(build_format(f"int{bits}"), height, width, CPU)
         chunk = GradientChunk((GradientRowRange("", 0, height, width),), (1, height, width), None)
         located = TileTable(chunk, CPU).locate({"": torch.zeros(height * width, dtype=dtype)})
         residual = torch.zeros(1, height, width, dtype=fused.RESIDUAL_DTYPE)
         for tiles in (located, Tiles([torch.zeros(1, height, width)])):
-            compiled.clear()
-            message = quantizer.encode(tiles, residual)
-            quantizer.decode_into(tiles, [message] * (2 if tiles.table is not None else 1), 0.5, 1.0)
+            with only_compile(capability) as compiled:
+                message = quantizer.encode(tiles, residual)
+                quantizer.decode_into(tiles, [message] * (2 if tiles.table is not None else 1), 0.5, 1.0)
             for kernel in compiled:
-                check_assembly(kernel, is_aligned=width % 16 == 0)
+                check_assembly(kernel, width % 16 == 0 and kernel.name != "choose_scales")
             if tiles.tensors[0].dtype == torch.bfloat16:  # which the interpreter would truncate
                 assert "cvt.rn.bf16" in compiled[-1].asm["ptx"]
-
-
-def check_assembly(kernel, is_aligned):
-    with NamedTemporaryFile() as file:
-        Path(file.name).write_bytes(kernel.asm["cubin"])
-        command = [triton.knobs.nvidia.cuobjdump.path, "--dump-resource-usage", file.name]
-        usage = subprocess.run(command, capture_output=True, text=True, check=True).stdout
-    assert "STACK:0 " in usage, f"{kernel.name} spills registers: {usage}"
-    assert ".f64" not in kernel.asm["ptx"], "float64 is slow on most GPUs"
-    if is_aligned and kernel.name != "choose_scales":
-        accesses = re.findall(r"(?:ld|st)\.global\S*", kernel.asm["ptx"])
-        assert any(".v4.b32" in access for access in accesses), (kernel.name, set(accesses))
-
-
-if __name__ == "__main__":
-    for name in sys.argv[1:]:
-        globals()[name]()

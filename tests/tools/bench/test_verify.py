@@ -78,7 +78,7 @@ def verify_faults(rank):
         results["compiled"] = run_accuracy_checks(world, COMPILED)
     reduction._compile_quantizer.cache_clear()
     if rank:
-        compiling._without_compiler.add(torch.device("cpu"))
+        compiling.failures[torch.device("cpu")] = "no compiler"
     else:
         reduction._compile_quantizer = lambda *_: True
     return results | {"no compiler": run_accuracy_checks(world, COMPILED)}

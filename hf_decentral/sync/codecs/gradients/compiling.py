@@ -16,10 +16,10 @@ import torch
 import torch.fx.experimental._config
 from torch import Tensor
 
-from hf_decentral.utils.log import warn_once
+from hf_decentral.utils.kernel_check import passes_check
 
 _Kernel = Callable[..., Any]
-_without_compiler: set[torch.device] = set()
+failures: dict[torch.device, str] = {}
 
 
 class CompilableQuantizer:
@@ -39,31 +39,24 @@ class CompilableQuantizer:
         Encoding and decoding never trigger a recompilation, since they may run concurrently with the backward
         pass. Inputs that no compiled kernel matches run eagerly.
         """
-        if device in _without_compiler:
-            return False
         eager = copy.copy(self)
         eager._wrap_kernel = None
-        draw = torch.Generator(device).manual_seed(0)
-        self._wrap_kernel = _compile
-        try:
+
+        def matches_eager() -> bool:
+            draw = torch.Generator(device).manual_seed(0)
             # Otherwise sides that happen to be equal in one chunk would be compiled again for the next.
-            any_shape = torch.fx.experimental._config.patch(use_duck_shape=False)  # type: ignore[attr-defined]
-            with any_shape, torch.no_grad(), torch.autocast(device.type, enabled=False):
+            with torch.fx.experimental._config.patch(use_duck_shape=False):  # type: ignore[attr-defined]
                 for count in dict.fromkeys(counts):
                     tiles = torch.rand(count, self._height, self._width, generator=draw, device=device)
                     if not self._matches_eager(eager, tiles.float().sub_(0.5), for_means):
-                        self._stay_eager("the compiled kernels disagree with eager torch")
                         return False
-        except Exception as error:  # a missing or broken compiler fails in many ways
-            _without_compiler.add(device)
-            self._stay_eager(str(error).strip().partition("\n")[0])
-            return False
-        self._wrap_kernel = _reuse_compiled
-        return True
+            return True
 
-    def _stay_eager(self, reason: str) -> None:
-        warn_once(f"Gradients are quantized without torch.compile, which is slower: {reason}")
-        self._wrap_kernel = None
+        self._wrap_kernel = _compile
+        fallback = "Gradients are quantized without torch.compile"
+        is_compiled = passes_check(matches_eager, device, failures, fallback)
+        self._wrap_kernel = _reuse_compiled if is_compiled else None
+        return is_compiled
 
     def _run[Result](self, kernel: Callable[..., Result], *args: Any) -> Result:
         """Call a kernel, in its compiled form if there is one for these arguments."""

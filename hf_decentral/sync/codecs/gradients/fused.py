@@ -1,157 +1,115 @@
-"""Run ``int4`` and ``int8`` on a GPU in Triton kernels, if those agree with their twin in plain torch.
+"""What the quantizers in Triton kernels share: their interface, and their check against plain torch.
 
-The kernels decode the twin's bits, so workers with and without Triton share a run. They may round an element
-that lies between two levels the other way.
+They decode the bits of their twin, so workers with and without Triton share a run. They may encode
+differently, as long as the message and the residual add up to the input.
 """
 
 from __future__ import annotations
 
-import math
+from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from importlib.util import find_spec
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from hf_decentral.sync.codecs.gradients.quantizer import LEVELS, IntegerFormat, Quantizer
 from hf_decentral.sync.codecs.gradients.tile_table import Tiles, TileTable
-from hf_decentral.sync.codecs.gradients.tiles import GradientChunk, GradientRowRange
-from hf_decentral.utils.log import warn_once
+from hf_decentral.sync.codecs.gradients.tiles import GradientChunk, GradientRowRange, TileFormat
+from hf_decentral.utils.kernel_check import has_triton, passes_check
+from hf_decentral.utils.names import import_object
 
-DEVICE_TYPES = ("cuda",)
 RESIDUAL_DTYPE = torch.bfloat16
-"""A residual is at most half a quantization step, so rounding it loses about a thousandth of one."""
-_STRIP_ELEMENTS = 1 << 13  # what a program's registers hold; also the widest tile
-_MOST_STRIPS = (1 << 16) - 1  # CUDA's limit for a grid's second axis
-# A decoded product is exact, so a fused multiply-add gives the twin's bits.
-_COMPILER_OPTIONS = {"num_warps": 8, "enable_fp_fusion": True}
-_SCALES_BLOCK = 1024
-_failed_devices: set[torch.device] = set()
+failures: dict[torch.device, str] = {}
 
 
-class FusedQuantizer:
-    """Sends the messages of :class:`Quantizer`, in three kernels to encode and one to decode."""
+class FusedQuantizer(ABC):
+    """Sends the messages of a format's quantizer, and reads and writes the gradients where they lie.
 
-    def __init__(self, bits: int, height: int, width: int) -> None:
-        from hf_decentral.sync.codecs.gradients import integer_kernels  # which loads Triton
+    Attributes:
+        twin: that quantizer, in plain torch.
+    """
 
-        self._kernels: Any = integer_kernels
-        self._bits = bits
+    def __init__(self, fmt: TileFormat, height: int, width: int, device: torch.device) -> None:
+        self.twin: Any = fmt.make_quantizer(height, width, device)
+        self.view_scales = self.twin.view_scales
+        self._format = fmt
         self._height = height
         self._width = width
-        self._per_byte = 8 // bits
-        self._message_bytes = IntegerFormat(bits).count_tile_bits(height, width) // 8
-        self._columns = 1 << (width - 1).bit_length()
-        self._rows = _STRIP_ELEMENTS // self._columns
-        # Rounding and decoding have nothing to reduce, so their strips are smaller.
-        self._word_rows = max(1, self._rows // 4)
-        self._word_strips = math.ceil(height // self._per_byte / self._word_rows)
-        self.view_scales = Quantizer(bits, height, width).view_scales
+        self._device = device
+        self._message_bytes = fmt.count_tile_bits(height, width) // 8
 
-    def encode(self, tiles: Tensor | Tiles, residual: Tensor) -> Tensor:
+    @staticmethod
+    @abstractmethod
+    def fits(height: int, width: int) -> bool:
+        """Return whether the kernels can take tiles of this shape."""
+
+    @abstractmethod
+    def encode(self, tiles: Tensor | Tiles, residual: Tensor, *state: Any, **options: Any) -> Tensor:
         """Return the message for ``tiles + residual``, and store the new error in ``residual``."""
-        source = Tiles([tiles.contiguous()]) if isinstance(tiles, Tensor) else tiles
-        place = source.tensors[0], source.table, source.addresses
-        count, height, width = residual.shape
-        strips = math.ceil(height / self._rows)
-        sizes = height, strips * width, strips
-        maxima = [residual.new_empty(count, 2 * size, dtype=torch.float32) for size in sizes]
-        keeps = residual.new_empty(count, dtype=torch.int32)
-        message = residual.new_empty(count, self._message_bytes, dtype=torch.int8)
-        output = keeps, message, self._message_bytes, height, width
-        blocks = math.ceil(max(height, width) / _SCALES_BLOCK)
-        with torch.cuda.device_of(residual):  # type: ignore[no-untyped-call]
-            self._kernels.measure_strips[count, strips](
-                *place, residual, *maxima, height, width, **self._get_options(source, self._rows)
-            )
-            self._kernels.choose_scales[count, blocks](
-                *maxima, *output, strips, LEVELS[self._bits], _SCALES_BLOCK, **_COMPILER_OPTIONS
-            )
-            self._kernels.round_strips[count, self._word_strips](
-                *place, residual, *output, self._per_byte, **self._get_options(source, self._word_rows)
-            )
-        return message
 
+    @abstractmethod
     def decode_into(self, target: Tiles, messages: Sequence[Tensor], weight: float, factor: float) -> None:
-        """Write ``factor`` times the sum of one or two messages, each decoded with ``weight``."""
-        first, *others = (message.contiguous() for message in messages)
-        place = target.tensors[0], target.table, target.addresses
-        received = first, others[0] if others else None, self._message_bytes, self._height, self._width
-        options = self._get_options(target, self._word_rows)
-        with torch.cuda.device_of(first):  # type: ignore[no-untyped-call]
-            self._kernels.decode_strips[len(first), self._word_strips](
-                *place, *received, float(weight), float(factor), self._per_byte, **options
-            )
-        torch.autograd.graph.increment_version(target.tensors)  # as torch's own copy would
+        """Write ``factor`` times the sum of the messages, each decoded with ``weight``."""
 
     def decode(self, message: Tensor, weight: float = 1.0) -> Tensor:
         """Return a message's float32 tiles, multiplied by ``weight``."""
-        return self._decode_to_new_tiles([message], weight)
+        return self.decode_sum([message], weight)
 
     def decode_mean(self, first: Tensor, second: Tensor) -> Tensor:
         """Return the mean of the tiles in two messages."""
-        return self._decode_to_new_tiles([first, second], 0.5)
+        return self.decode_sum([first, second], 0.5)
 
-    def _decode_to_new_tiles(self, messages: Sequence[Tensor], weight: float) -> Tensor:
+    def decode_sum(self, messages: Sequence[Tensor], weight: float) -> Tensor:
+        """Return the sum of the messages' float32 tiles, each multiplied by ``weight``."""
         tiles = messages[0].new_empty(len(messages[0]), self._height, self._width, dtype=torch.float32)
         self.decode_into(Tiles([tiles]), messages, weight, 1.0)
         return tiles
 
-    def _get_options(self, tiles: Tiles, rows: int) -> dict[str, int]:
-        return {"ALIGNED": tiles.is_aligned, "ROWS": rows, "COLUMNS": self._columns, **_COMPILER_OPTIONS}
+    def matches_twin(self) -> bool:
+        """Send a matrix whose last tile is padded. Return whether its error is kept and about as small as
+        the twin's, and one or two messages decode to the twin's bits.
+        """
+        height = 2 * self._height - 1
+        part = GradientRowRange("", 0, height, self._width)
+        chunk = GradientChunk((part,), (2, self._height, self._width), self._format)
+        draw = torch.Generator(self._device).manual_seed(0)
+        matrix = torch.randn(height * self._width, generator=draw, dtype=torch.float32, device=self._device)
+        tiles = chunk.pack_into_tiles({"": matrix}, torch.float32)
+        located = TileTable(chunk, matrix.device).locate({"": matrix})
+        if located is None:
+            return False
+
+        turn = {"turn": 0} if self._format.takes_turn else {}
+        twin_residual = torch.zeros_like(tiles)
+        self.twin.encode(tiles.clone(), twin_residual, **self._format.make_state(twin_residual), **turn)
+        checks = []
+        for source in (located, tiles):
+            residual = torch.zeros_like(tiles, dtype=RESIDUAL_DTYPE)
+            message = self.encode(source, residual, **self._format.make_state(residual), **turn)
+            error = tiles - self.twin.decode(message)
+            checks.append(bool(error.norm() <= 1.05 * twin_residual.norm()))
+            checks.append(bool((residual - error).abs().max() <= 2**-6 * tiles.abs().max()))
+
+        pair = message, message.flip(0)
+        expected = torch.empty_like(matrix)
+        chunk.unpack_from_tiles(self.twin.decode_mean(*pair), {"": expected})
+        self.decode_into(located, pair, 0.5, 1.0)
+        checks.append(torch.equal(matrix, expected))
+        checks.append(torch.equal(self.decode(message, 1 / 3), self.twin.decode(message, 1 / 3)))
+        return all(checks)
 
 
-def fuse(fmt: IntegerFormat, height: int, width: int, device: torch.device) -> FusedQuantizer | None:
+def fuse(fmt: TileFormat, height: int, width: int, device: torch.device) -> FusedQuantizer | None:
     """Return a checked quantizer in Triton, or None where this device or these tiles need the twin."""
-    if device.type not in DEVICE_TYPES or device in _failed_devices or find_spec("triton") is None:
+    if not (fmt.fused_quantizer and has_triton(device)):
         return None
-    if width > _STRIP_ELEMENTS or height > _MOST_STRIPS:
-        return None
-    try:
-        fused = FusedQuantizer(fmt.bits, height, width)
-        with torch.no_grad():
-            if not _matches_twin(fused, fmt, height, width, device):
-                raise ArithmeticError("its kernels disagree with plain torch")
-    except Exception as error:  # a missing or broken compiler fails in many ways
-        _failed_devices.add(device)
-        reason = str(error).strip().partition("\n")[0]
-        warn_once(f"Gradients are quantized without Triton, which is slower: {reason}")
-        return None
-    return fused
+    fused: FusedQuantizer | None = None
 
+    def matches_twin() -> bool:
+        nonlocal fused
+        kind = import_object(fmt.fused_quantizer)  # a broken Triton fails here
+        fused = kind(fmt, height, width, device) if kind.fits(height, width) else None
+        return fused is None or fused.matches_twin()
 
-def _matches_twin(
-    fused: FusedQuantizer, fmt: IntegerFormat, height: int, width: int, device: torch.device
-) -> bool:
-    """Send a matrix whose last tile is padded, both from where it lies and packed. Return whether its error
-    is kept and about as small as the twin's, and one or two messages decode to the twin's bits.
-    """
-    twin = Quantizer(fmt.bits, height, width)
-    chunk = GradientChunk((GradientRowRange("", 0, 2 * height - 1, width),), (2, height, width), fmt)
-    draw = torch.Generator(device).manual_seed(0)
-    matrix = torch.randn((2 * height - 1) * width, generator=draw, dtype=torch.float32, device=device)
-    tiles = chunk.pack_into_tiles({"": matrix}, torch.float32)
-    located = TileTable(chunk, device).locate({"": matrix})
-    if located is None:
-        return False
-
-    twin_residual = torch.zeros_like(tiles)
-    twin.encode(tiles, twin_residual)
-    checks = []
-    for source in (located, tiles):
-        residual = torch.zeros_like(tiles, dtype=RESIDUAL_DTYPE)
-        message = fused.encode(source, residual)
-        error = tiles - twin.decode(message)
-        checks.append(bool(error.norm() <= 1.05 * twin_residual.norm()))
-        checks.append(torch.allclose(residual.float(), error, torch.finfo(RESIDUAL_DTYPE).eps, atol=1e-6))
-
-    pair = message, message.flip(0)
-    expected = torch.empty_like(matrix)
-    cases = (pair, 0.5, twin.decode_mean(*pair)), ([message], 1 / 3, twin.decode(message, 1 / 3))
-    for messages, weight, decoded in cases:
-        chunk.unpack_from_tiles(decoded, {"": expected})
-        fused.decode_into(located, messages, weight, 1.0)
-        checks.append(torch.equal(matrix.view(torch.int32), expected.view(torch.int32)))
-    checks.append(torch.equal(fused.decode(message), twin.decode(message)))
-    return all(checks)
+    is_right = passes_check(matches_twin, device, failures, "Gradients are quantized without Triton")
+    return fused if is_right else None

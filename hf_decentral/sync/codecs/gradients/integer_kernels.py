@@ -2,73 +2,95 @@
 
 A program holds a *strip* of a tile in registers: ``ROWS`` whole rows. So one pass finds the rows' scales and
 the strip's part of the columns' scales, and a second one rounds. The grid is ``(tiles, strips)``.
-
-``values`` is a tensor ``[tiles, height, width]`` if ``table`` is None. Otherwise it only gives the dtype, and
-the tiles are read and written where they lie, as tile_table.py describes.
 """
 
 from __future__ import annotations
 
+import math
+from collections.abc import Sequence
+
+import torch
 import triton
 import triton.language as tl
+from torch import Tensor
 
 from hf_decentral.sync.codecs.gradients import quantizer
+from hf_decentral.sync.codecs.gradients.fused import FusedQuantizer
+from hf_decentral.sync.codecs.gradients.kernel_parts import MOST_PROGRAMS, load_scales, locate, store_scales
+from hf_decentral.sync.codecs.gradients.tile_table import Tiles
 
 _SMALLEST_ROW = tl.constexpr(quantizer.SMALLEST_ROW)
 _SMALLEST_COLUMN = tl.constexpr(quantizer.SMALLEST_COLUMN)
 _STALE_STEPS = tl.constexpr(quantizer.STALE_STEPS)
 _SILENT = tl.constexpr(quantizer.SILENT)
 _INFINITY = tl.constexpr(float("inf"))
+_STRIP_ELEMENTS = 1 << 13  # what a program's registers hold; also the widest tile
+# A decoded product is exact, so a fused multiply-add gives the twin's bits.
+_COMPILER_OPTIONS = {"num_warps": 8, "enable_fp_fusion": True}
+_SCALES_BLOCK = 1024
 
 
-@triton.jit
-def _locate(
-    values: tl.tensor,
-    table: tl.tensor,
-    addresses: tl.tensor,
-    rows: tl.tensor,
-    columns: tl.tensor,
-    height: tl.tensor,
-    width: tl.tensor,
-    ALIGNED: tl.constexpr,
-) -> tuple[tl.tensor, tl.tensor]:
-    """Return the pointers to some rows of this program's tile, and a mask that leaves out its padding."""
-    tile = tl.program_id(0).to(tl.int64)
-    if table is None:
-        start = values + tile * height * width
-        stride = width
-    else:
-        entry = table + 5 * tile
-        start = tl.load(addresses + tl.load(entry)).to(values.dtype) + tl.load(entry + 1)
-        stride = tl.load(entry + 2)
-        height = tl.load(entry + 3).to(tl.int32)
-        width = tl.load(entry + 4).to(tl.int32)
-        if ALIGNED:  # so that a thread moves 16 bytes at once
-            start = tl.multiple_of(start, 16)
-            stride = tl.multiple_of(stride, 16)
-            width = tl.multiple_of(width, 16)
-    is_inside = (rows < height)[:, None] & (columns < width)[None, :]
-    return start + rows[:, None] * stride + columns[None, :], is_inside
+class FusedIntegerQuantizer(FusedQuantizer):
+    """Encodes in three kernels, and decodes one or two messages in one."""
+
+    def __init__(self, fmt: quantizer.IntegerFormat, height: int, width: int, device: torch.device) -> None:
+        super().__init__(fmt, height, width, device)
+        self._levels = quantizer.LEVELS[fmt.bits]
+        self._per_byte = 8 // fmt.bits
+        self._columns = triton.next_power_of_2(width)
+        self._rows = _STRIP_ELEMENTS // self._columns
+        # Rounding and decoding have nothing to reduce, so their strips are smaller.
+        self._word_rows = max(1, self._rows // 4)
+        self._word_strips = math.ceil(height // self._per_byte / self._word_rows)
+
+    @staticmethod
+    def fits(height: int, width: int) -> bool:
+        """Return whether a program can hold a row."""
+        return width <= _STRIP_ELEMENTS and height <= MOST_PROGRAMS
+
+    def encode(self, tiles: Tensor | Tiles, residual: Tensor) -> Tensor:
+        """Return the message for ``tiles + residual``, and store the new error in ``residual``."""
+        source = Tiles.of(tiles)
+        count, height, width = residual.shape
+        strips = math.ceil(height / self._rows)
+        sizes = height, strips * width, strips
+        maxima = [residual.new_empty(count, 2 * size, dtype=torch.float32) for size in sizes]
+        keeps = residual.new_empty(count, dtype=torch.int32)
+        message = residual.new_empty(count, self._message_bytes, dtype=torch.int8)
+        output = keeps, message, self._message_bytes, height, width
+        blocks = math.ceil(max(height, width) / _SCALES_BLOCK)
+        with torch.cuda.device_of(residual):  # type: ignore[no-untyped-call]
+            measure_strips[count, strips](
+                *source.arguments, residual, *maxima, height, width, **self._get_options(source, self._rows)
+            )
+            choose_scales[count, blocks](
+                *maxima, *output, strips, self._levels, _SCALES_BLOCK, **_COMPILER_OPTIONS
+            )
+            options = self._get_options(source, self._word_rows)
+            round_strips[count, self._word_strips](
+                *source.arguments, residual, *output, self._per_byte, **options
+            )
+        return message
+
+    def decode_into(self, target: Tiles, messages: Sequence[Tensor], weight: float, factor: float) -> None:
+        """Write ``factor`` times the sum of one or two messages, each decoded with ``weight``."""
+        first, *others = (message.contiguous() for message in messages)
+        received = first, others[0] if others else None, self._message_bytes, self._height, self._width
+        options = self._get_options(target, self._word_rows)
+        with torch.cuda.device_of(first):  # type: ignore[no-untyped-call]
+            decode_strips[len(first), self._word_strips](
+                *target.arguments, *received, float(weight), float(factor), self._per_byte, **options
+            )
+        torch.autograd.graph.increment_version(target.tensors)  # as torch's own copy would
+
+    def _get_options(self, tiles: Tiles, rows: int) -> dict[str, int]:
+        return {"ALIGNED": tiles.is_aligned, "ROWS": rows, "COLUMNS": self._columns, **_COMPILER_OPTIONS}
 
 
 @triton.jit
 def _find_magnitudes(values: tl.tensor) -> tl.tensor:
     """Return absolute values, with infinity for NaN, which Triton's maximum would skip."""
     return tl.where(values == values, tl.abs(values), _INFINITY)
-
-
-@triton.jit
-def _load_scales(message: tl.tensor, indices: tl.tensor, mask: tl.tensor) -> tl.tensor:
-    bits = tl.load(message.to(tl.pointer_type(tl.int16)) + indices, mask, other=0x3F80)  # bf16's 1.0
-    return (bits.to(tl.int32) << 16).to(tl.float32, bitcast=True)
-
-
-@triton.jit
-def _store_scales(message: tl.tensor, indices: tl.tensor, scales: tl.tensor, mask: tl.tensor) -> None:
-    """Round to the nearest even bf16 by its bits, since Triton's interpreter would truncate."""
-    bits = scales.to(tl.int32, bitcast=True)
-    rounded = (bits + 0x7FFF + ((bits >> 16) & 1)) >> 16
-    tl.store(message.to(tl.pointer_type(tl.int16)) + indices, rounded.to(tl.int16), mask)
 
 
 @triton.jit
@@ -97,9 +119,9 @@ def measure_strips(
     strip = tile * tl.num_programs(1) + tl.program_id(1)
     rows = tl.program_id(1) * ROWS + tl.arange(0, ROWS)
     columns = tl.arange(0, COLUMNS)
-    pointers, is_inside = _locate(values, table, addresses, rows, columns, height, width, ALIGNED)
+    pointers, is_inside = locate(values, table, addresses, rows, columns, height, width, ALIGNED)
     gradient = tl.load(pointers, is_inside, other=0.0).to(tl.float32)
-    pointers, is_inside = _locate(residual, None, None, rows, columns, height, width, False)
+    pointers, is_inside = locate(residual, None, None, rows, columns, height, width, False)
     error = tl.load(pointers, is_inside, other=0.0).to(tl.float32)
 
     tl.store(strip_maxima + 2 * strip + 1, tl.max(_find_magnitudes(error)))
@@ -147,8 +169,8 @@ def choose_scales(
         of_columns = tl.maximum(of_columns, tl.load(start + lines, lines < width, other=0.0))
     of_columns = tl.maximum(of_columns / LEVELS, _SMALLEST_COLUMN)
     message += tile * message_bytes
-    _store_scales(message, lines, tl.where(is_unused, _SILENT, of_rows), lines < height)
-    _store_scales(message, height + lines, tl.where(is_unused, _SILENT, of_columns), lines < width)
+    store_scales(message, lines, tl.where(is_unused, _SILENT, of_rows), lines < height)
+    store_scales(message, height + lines, tl.where(is_unused, _SILENT, of_columns), lines < width)
 
 
 @triton.jit
@@ -175,15 +197,15 @@ def round_strips(
     word_rows = tl.program_id(1) * ROWS + tl.arange(0, ROWS)
     columns = tl.arange(0, COLUMNS)
     has_word = (word_rows < word_height)[:, None] & (columns < width)[None, :]
-    of_columns = _load_scales(message, height + columns, columns < width)[None, :]
+    of_columns = load_scales(message, height + columns, columns < width)[None, :]
 
     words = tl.zeros((ROWS, COLUMNS), tl.int32)
     for half in tl.static_range(PER_BYTE):
         rows = word_rows + half * word_height
-        of_rows = _load_scales(message, rows, rows < height)[:, None]
-        pointers, is_inside = _locate(values, table, addresses, rows, columns, height, width, ALIGNED)
+        of_rows = load_scales(message, rows, rows < height)[:, None]
+        pointers, is_inside = locate(values, table, addresses, rows, columns, height, width, ALIGNED)
         total = tl.load(pointers, is_inside & has_word, other=0.0).to(tl.float32)
-        errors, _ = _locate(residual, None, None, rows, columns, height, width, False)
+        errors, _ = locate(residual, None, None, rows, columns, height, width, False)
         total += tl.where(keeps, tl.load(errors, has_word, other=0.0).to(tl.float32), 0.0)
         integers = tl.floor(total * (1 / of_rows) * (1 / of_columns) + 0.5)
         integers = tl.where(integers == integers, integers, 0.0)  # the row's scale shows the overflow
@@ -213,8 +235,8 @@ def _decode(
         values = tl.abs(high).to(tl.float32) * tl.where(integers < 0, -1.0, 1.0)
     else:
         values = (integers - 16 * high if PER_BYTE == 2 else integers).to(tl.float32)
-    of_rows = _load_scales(message, word_rows + HALF * word_height, word_rows < word_height) * weight
-    of_columns = _load_scales(message, height + columns, columns < width)
+    of_rows = load_scales(message, word_rows + HALF * word_height, word_rows < word_height) * weight
+    of_columns = load_scales(message, height + columns, columns < width)
     return values * of_columns[None, :] * of_rows[:, None]
 
 
@@ -245,5 +267,5 @@ def decode_strips(
         if second is not None:
             total += _decode(second + offset, word_rows, columns, height, width, weight, half, PER_BYTE)
         rows = word_rows + half * word_height
-        pointers, is_inside = _locate(values, table, addresses, rows, columns, height, width, ALIGNED)
+        pointers, is_inside = locate(values, table, addresses, rows, columns, height, width, ALIGNED)
         tl.store(pointers, total * factor, is_inside & (word_rows < word_height)[:, None])

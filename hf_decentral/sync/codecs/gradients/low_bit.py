@@ -175,7 +175,8 @@ def _add_levels_(tiles: Tensor, levels: Tensor, rows: Tensor, columns: Tensor) -
 
 def compute_tile_norms(tiles: Tensor) -> Tensor:
     """Return the norm ``[N, 1, 1]`` of each tile."""
-    norms: Tensor = torch.linalg.vector_norm(tiles, dim=(1, 2), keepdim=True)
+    dtype = torch.promote_types(tiles.dtype, torch.float32)
+    norms: Tensor = torch.linalg.vector_norm(tiles, dim=(1, 2), keepdim=True, dtype=dtype)
     return norms
 
 

@@ -156,6 +156,8 @@ class IntegerFormat(TileFormat):
 
     bits: int
 
+    fused_quantizer = ".sync.codecs.gradients.integer_kernels.FusedIntegerQuantizer"
+
     def plan_chunk(self, parts: tuple[GradientRowRange, ...], workers: int) -> GradientChunk:
         """Choose the tile shape that sends the fewest bytes."""
         return find_best_tiling(parts, workers, self, unit=2, largest=_LARGEST_TILE)

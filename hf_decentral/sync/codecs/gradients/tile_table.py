@@ -30,6 +30,16 @@ class Tiles(NamedTuple):
     addresses: Tensor | None = None
     is_aligned: bool = False
 
+    @staticmethod
+    def of(tiles: Tensor | Tiles) -> Tiles:
+        """Return packed or located tiles as this class."""
+        return Tiles([tiles.contiguous()]) if isinstance(tiles, Tensor) else tiles
+
+    @property
+    def arguments(self) -> tuple[Tensor, Tensor | None, Tensor | None]:
+        """The first arguments of ``kernel_parts.locate``."""
+        return self.tensors[0], self.table, self.addresses
+
 
 class TileTable:
     """Has a row for each tile: its gradient's index, its offset and row stride there, and its used height
@@ -47,6 +57,7 @@ class TileTable:
         rows += [(0, 0, 0, 0, 0)] * (count - len(rows))
         self._table = torch.tensor(rows, dtype=torch.int64, device=device)
         self._parts = chunk.parts
+        self._transposes_tall = chunk.transposes_tall
         widths = width, *(part.width for part in chunk.parts)
         self._has_aligned_widths = not any(x % _ALIGNMENT for x in widths)
 
@@ -61,7 +72,7 @@ class TileTable:
             is_plain = type(x) is Tensor and x.is_contiguous()
             if not (is_plain and is_long_enough and (x.dtype, x.device) == (dtype, device)):
                 return None
-        if dtype not in _DTYPES:
+        if dtype not in _DTYPES or self._transposes_tall:
             return None
         addresses = [x.data_ptr() for x in tensors]
         is_aligned = self._has_aligned_widths and not any(address % _ALIGNMENT for address in addresses)

@@ -68,6 +68,7 @@ class TileFormat(ABC):
         vector_chunks: into about how many chunks the vectors are split. A single one is ready only when
             backward ends.
         can_send_residual: whether the quantizer has ``encode_residual``, which sends a residual alone.
+        fused_quantizer: the dotted path of its ``FusedQuantizer``, if any. Importing that loads Triton.
         adapter: the format of an adapter's matrices, if it is another.
     """
 
@@ -75,6 +76,7 @@ class TileFormat(ABC):
     takes_turn: ClassVar[bool] = False
     vector_chunks: ClassVar[int] = 1
     can_send_residual: ClassVar[bool] = False
+    fused_quantizer: ClassVar[str] = ""
     adapter: TileFormat | None = None
 
     @abstractmethod
