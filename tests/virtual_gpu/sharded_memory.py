@@ -21,7 +21,7 @@ ZERO = dict.fromkeys(("stage3_prefetch_bucket_size", "stage3_max_reuse_distance"
 
 
 @patch("hf_decentral.optimizers.accum_sliced._GPU_BATCH", 1 << 13)
-@patch("hf_decentral.sync.allreduce.offsets._PACK", 1 << 13)
+@patch("hf_decentral.sync.allreduce.list_updates._PACK", 1 << 13)
 @patch("hf_decentral.sync.allreduce.small_models._JOINED_SIZES", {})
 @patch("hf_decentral.sync.codecs.gradients.tiles.SMALLEST_CHUNK", 1 << 13)
 @patch("hf_decentral.sync.codecs.gradients.tiles._LARGEST_CHUNK", 1 << 13)

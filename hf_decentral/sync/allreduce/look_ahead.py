@@ -27,7 +27,7 @@ from torch.optim import LBFGS, Adam, AdamW, Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.errors import out_of_range_error
-from hf_decentral.sync.allreduce.offsets import extrapolate, subtract_offsets
+from hf_decentral.sync.allreduce.list_updates import extrapolate, shift, subtract_offsets
 from hf_decentral.sync.codecs.gradients import formats
 from hf_decentral.sync.replicas.parameters import (
     find_fsdp_modules,
@@ -203,19 +203,19 @@ class LookAhead:
         ends_at_real_weights = (
             self._sees_forward_passes and self._ends_step_at_real_weights and not self._is_dummy_step
         )
+        # Adding and subtracting an offset may round a tiny weight, but only the first time. Doing it here
+        # keeps a worker that zeroes its offsets bitwise equal to those that use theirs.
         for share, buffers_by_param in self._group_by_share(optimizer).items():
             for params, buffers in _group_by_device_and_dtype(buffers_by_param):
-                extrapolate(params, buffers, self._is_step_taken, share)
+                extrapolate(params, buffers, self._is_step_taken, share, returns=ends_at_real_weights)
 
         for p, offset in self._buffers.items():
             if self._is_dummy_step:
                 # Negative zeros mark an offset that no checkpoint has filled, and do no harm if they stay.
                 optimizer.state[p].update({key: offset.zero_().neg() for key in self._dummy_keys})
             else:
-                optimizer.state[p][OFFSET] = offset
-        if ends_at_real_weights:
-            # Adding and subtracting an offset may round a tiny weight, but only the first time. Doing it here
-            # keeps a worker that zeroes its offsets bitwise equal to those that use theirs.
+                optimizer.state[p][PENDING if ends_at_real_weights else OFFSET] = offset
+        if ends_at_real_weights:  # These parameters had no gradient.
             params_ahead = [p for p in get_params(optimizer) if OFFSET in optimizer.state.get(p, ())]
             _shift_weights(optimizer, params_ahead, ahead=False)
 
@@ -499,7 +499,7 @@ def _shift_weights(optimizer: Optimizer, params: list[Tensor], ahead: bool) -> N
     offsets = {p: _pop_look_ahead_offset(optimizer, p, old_key) for p in dict.fromkeys(params)}
     for weights, values in _group_by_device_and_dtype(offsets):
         # Autograd must not see this write, since the script may have used a weight before forward().
-        torch._foreach_add_([weight.data for weight in weights], values, alpha=1 if ahead else -1)
+        shift([weight.data for weight in weights], values, 1 if ahead else -1)
     for p, offset in offsets.items():
         optimizer.state[p][new_key] = offset
 

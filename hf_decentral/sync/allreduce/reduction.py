@@ -20,6 +20,7 @@ from torch import Tensor
 
 from hf_decentral.errors import CheckpointError, SettingsError
 from hf_decentral.sync.allreduce import adapter_residuals, hops
+from hf_decentral.sync.allreduce.list_updates import zero_if
 from hf_decentral.sync.allreduce.residual_signs import ResidualSigns
 from hf_decentral.sync.allreduce.residuals import (
     OTHER_SHARDS,
@@ -37,7 +38,7 @@ from hf_decentral.sync.codecs.gradients.compiling import CompilableQuantizer
 from hf_decentral.sync.codecs.gradients.formats import count_hops_between_hosts
 from hf_decentral.sync.codecs.gradients.fused import RESIDUAL_DTYPE, FusedQuantizer, fuse
 from hf_decentral.sync.codecs.gradients.narrow_format import NarrowFormat
-from hf_decentral.sync.codecs.gradients.split import SplitQuantizer
+from hf_decentral.sync.codecs.gradients.split import SplitFormat
 from hf_decentral.sync.codecs.gradients.tile_table import Tiles, TileTable
 from hf_decentral.sync.codecs.gradients.tiles import GradientChunk, Shapes, TileFormat, TileQuantizer
 from hf_decentral.sync.transport.collectives import Steps, WorkerPosition
@@ -178,31 +179,40 @@ class QuantizedReducer:
         """
         quantizer: Any = self._quantizers.get(chunk)
         message = yield from self._gather_messages(chunk, gradients)
-        early = self._early.pop(chunk, None)
-        if early is not None:
+        messages = self._split_by_sender(message)
+        # Two hosts' messages are halved, which is exact, before they are added.
+        weight, factor = (0.5, 2 / self._workers) if self._one_hop else (1 / self._workers, 1.0)
+        has_residuals = chunk in self._early
+        if has_residuals:
+            early = self._early.pop(chunk)
             messages = adapter_residuals.list_messages(quantizer, message, early, self._position)
+            weight, factor = 1 / self._workers, 1.0
+        signs = [self._split_by_sender(self._signs.pop(chunk).gathered)] if chunk in self._signs else []
         if target := self._locate(chunk, gradients):
-            if early is not None:
-                quantizer.decode_into(target, messages, 1 / self._workers, 1.0)
-            elif self._one_hop:
-                quantizer.decode_into(target, self._split_by_host(message), 0.5, 2 / self._workers)
-            else:
-                quantizer.decode_into(target, [message], 1 / self._workers, 1.0)
+            quantizer.decode_into(target, messages, weight, factor, self.checksum, *signs)
             return
-        if signs := self._signs.pop(chunk, None):
-            mean = signs.decode_mean(message)
-        elif early is not None:
-            mean = quantizer.decode_sum(messages, 1 / self._workers)
+
+        scales = quantizer.view_scales(message) if quantizer else message
+        self.checksum.add_(scales.sum(dtype=torch.float32))
+        if signs:
+            mean = quantizer.decode_with_signs(messages, *signs)
+            factor = len(messages) / self._workers
+        elif has_residuals:
+            mean = quantizer.decode_sum(messages, weight)
+        elif quantizer:
+            mean = quantizer.decode_mean(*messages) if self._one_hop else quantizer.decode(message, weight)
+        elif self._one_hop:
+            mean = torch.add(messages[0].float(), messages[1]).mul_(weight)
         else:
-            mean = self._decode_mean_over_workers(quantizer, message)
-        chunk.unpack_from_tiles(mean, gradients)
+            mean = message.float() * weight
+        chunk.unpack_from_tiles(mean if factor == 1 else mean.mul_(factor), gradients)
 
     def iter_residual_collectives(self, chunk: GradientChunk) -> Steps:
         """Send the residuals of one of :meth:`list_residual_chunks`. The next gradients' mean adds them."""
         members = (chunk,) if chunk in self._quantizers else chunk.members
         quantizer: Any = self._quantizers[members[0]]
-        if isinstance(quantizer, SplitQuantizer):
-            signs = self._signs[chunk] = ResidualSigns(quantizer, self._position, self._one_hop)
+        if isinstance(chunk.format, SplitFormat):
+            signs = self._signs[chunk] = ResidualSigns(quantizer, self._position)
             yield from signs.iter_collectives(self._residuals[chunk], self.checksum)
         elif isinstance(chunk.format, NarrowFormat):
             residuals = [self._residuals[member] for member in members]
@@ -227,28 +237,12 @@ class QuantizedReducer:
             )
             held = self._encode_outgoing(chunk, tiles)
             del tiles  # a chunk in flight holds only its messages and its own shard
-        message = yield from hops.exchange(held, partial(self._encode_sum, chunk), self._position)
-        quantizer = self._quantizers.get(chunk)
-        self.checksum.add_(
-            (quantizer.view_scales(message) if quantizer else message).sum(dtype=torch.float32)
-        )
-        return message
+        return (yield from hops.exchange(held, partial(self._encode_sum, chunk), self._position))
 
-    def _decode_mean_over_workers(self, quantizer: TileQuantizer | None, gathered: Tensor) -> Tensor:
-        """Return a chunk's mean tiles from the gathered messages: the shards' sums, or both hosts' chunks."""
+    def _split_by_sender(self, gathered: Tensor) -> list[Tensor]:
+        """Return the one message with the shards' sums, or else both hosts' with their workers' slices."""
         if not self._one_hop:
-            weight = 1 / self._workers
-            return quantizer.decode(gathered, weight) if quantizer else gathered.float() * weight
-        inside = self._position.workers_per_host
-        first, second = self._split_by_host(gathered)
-        if quantizer:
-            mean = quantizer.decode_mean(first, second)
-        else:
-            mean = first.to(torch.float32, copy=True).add_(second).mul_(0.5)
-        return mean if inside == 1 else mean.mul_(1 / inside)
-
-    def _split_by_host(self, gathered: Tensor) -> list[Tensor]:
-        """Return the messages of two hosts, each with the slices of all its workers."""
+            return [gathered]
         by_worker = torch.unflatten(gathered, 0, (self._position.workers_per_host, 2, -1))
         return [x.flatten(0, 1) for x in by_worker.unbind(1)]
 
@@ -289,10 +283,13 @@ class QuantizedReducer:
         """
         overflow = checksums.sum().mul_(0).isnan()  # isfinite() has more kernels, in each module of FSDP2
         if not overflow.is_cpu or overflow:  # asking an accelerator would stall the host
-            for chunk, residual in self._residuals.items():
-                residual.zero_if(overflow)
-                for kept in self._states[chunk].values():
-                    kept.masked_fill_(overflow, 0.0)
+            tensors = [kept for state in self._states.values() for kept in state.values()]
+            for residual in self._residuals.values():
+                if isinstance(residual, OffloadedResidual):
+                    residual.zero_if(overflow)
+                else:
+                    tensors.append(residual.read())
+            zero_if(tensors, overflow)
         self.checksum.zero_()
 
     def list_offloaded_slots(self) -> list[Slot]:
@@ -302,8 +299,8 @@ class QuantizedReducer:
         """
         return [
             (self._residuals, chunk)
-            for chunk, quantizer in self._quantizers.items()
-            if self.offloads and (not chunk.residual_bits or isinstance(quantizer, SplitQuantizer))
+            for chunk in self._quantizers
+            if self.offloads and (not chunk.residual_bits or isinstance(chunk.format, SplitFormat))
         ]
 
     def copy_residuals(self) -> dict[str, Tensor]:

@@ -67,20 +67,22 @@ def build_reducer(code, position, has_triton, shapes=SHAPES):
     return reducer
 
 
-def check_workers(code, hosts, inside, dtype, step):
+def check_workers(code, hosts, inside, dtype, step, shapes=SHAPES):
     """The last worker lacks Triton. A gradient is every ``step``-th element of a misaligned buffer."""
     places = product(range(hosts), range(inside))
     positions = [WorkerPosition(host, hosts, local=local, workers_per_host=inside) for host, local in places]
-    reducers = [build_reducer(code, own, own is not positions[-1]) for own in positions]
-    missing = dict.fromkeys(SHAPES, 0.0)
+    reducers = [build_reducer(code, own, own is not positions[-1], shapes) for own in positions]
+    missing = dict.fromkeys(shapes, 0.0)
     for _ in range(2):
         buffers = {
             name: torch.randn(len(positions), 2 + step * math.prod(shape)).to(dtype)
-            for name, shape in SHAPES.items()
+            for name, shape in shapes.items()
         }
         edges = {name: x[:, [0, -1]].clone() for name, x in buffers.items()}
         views = {name: x[:, 1:-1:step] for name, x in buffers.items()}
         missing = {name: missing[name] + x.double().sum(0) for name, x in views.items()}
+        for chunk in reducers[0].list_residual_chunks():
+            simulate_collectives([reducer.iter_residual_collectives(chunk) for reducer in reducers], inside)
         for chunk in reducers[0].chunks:
             generators = [
                 reducer.iter_all_reduce_collectives(chunk, {name: x[k] for name, x in views.items()})
@@ -100,7 +102,7 @@ def check_workers(code, hosts, inside, dtype, step):
 
     saved = reducers[0].copy_residuals()
     for has_triton in (True, False):
-        resumed = build_reducer(code, positions[0], has_triton)
+        resumed = build_reducer(code, positions[0], has_triton, shapes)
         assert not resumed.load_residuals(saved)
         torch.testing.assert_close(resumed.copy_residuals(), saved, rtol=0, atol=0)
 
@@ -109,7 +111,7 @@ def check_a_wrong_kernel_is_not_used():
     kind = integer_kernels.FusedIntegerQuantizer
     decode_into = kind.decode_into
     with (
-        patch.object(kind, "decode_into", lambda *args: decode_into(*args[:-1], 2.0)),
+        patch.object(kind, "decode_into", lambda *args: decode_into(*args[:-2], 2.0, args[-1])),
         patch.object(kernel_check, "warn_once") as warn,
     ):
         assert fused.fuse(build_format("int4"), 8, 16, CPU) is None
@@ -133,7 +135,7 @@ def interpret():
 
 
 def count_a_chunks_work():
-    """Between two hosts, torch touches only a chunk's scales, and Triton is launched four times."""
+    """Between two hosts, a chunk takes four kernels and about 20 bytes a parameter."""
     reducer = build_reducer("int4", WorkerPosition(0, 2), True, {"w": (256, 512)})
     (chunk,) = reducer.chunks
     gradients = {"w": torch.randn(256 * 512)}
@@ -143,8 +145,7 @@ def count_a_chunks_work():
         next(steps)
         with pytest.raises(StopIteration):
             steps.send(message)
-    assert work.kernels.total() == 4
-    assert work.elements == {"sum": len(message) * sum(chunk.shape[1:]), "add_": 1}, work.elements
+    assert work.launches == 4
     assert 19 < work.bytes.total() / len(gradients["w"]) < 22, work.bytes
 
 
@@ -164,7 +165,9 @@ def compile_for_gpus():
         for tiles in (located, Tiles([torch.zeros(1, height, width)])):
             with only_compile(capability) as compiled:
                 message = quantizer.encode(tiles, residual)
-                quantizer.decode_into(tiles, [message] * (2 if tiles.table is not None else 1), 0.5, 1.0)
+                quantizer.decode_into(
+                    tiles, [message] * (2 if tiles.table is not None else 1), 0.5, 1.0, torch.zeros(1)
+                )
             for kernel in compiled:
                 check_assembly(kernel, width % 16 == 0 and kernel.name != "choose_scales")
             if tiles.tensors[0].dtype == torch.bfloat16:  # which the interpreter would truncate

@@ -11,7 +11,7 @@ from transformers.optimization import Adafactor as TransformersAdafactor
 
 from hf_decentral import AccumAdamW
 from hf_decentral.errors import SettingsError
-from hf_decentral.sync.allreduce import offsets
+from hf_decentral.sync.allreduce import list_updates
 from hf_decentral.sync.allreduce.look_ahead import OFFSET, LookAhead
 from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
 from hf_decentral.sync.handlers.config import SyncConfig
@@ -328,8 +328,8 @@ def test_a_step_that_may_constrain_the_weights_is_pointed_out(caplog):
 def test_kernels_do_not_grow_with_the_number_of_tensors(taken, kernels):
     params, buffers = ([torch.empty(128, 128, device="meta") for _ in range(148)] for _ in range(2))
     with Operations() as operations:
-        offsets.subtract_offsets(params, buffers, taken)
-        offsets.extrapolate(params, buffers, taken, 0.5)
+        list_updates.subtract_offsets(params, buffers, taken)
+        list_updates.extrapolate(params, buffers, taken, 0.5, returns=False)
     assert operations.total == kernels
     assert "_foreach_addcmul_" not in operations.counts  # with scalar tensors it loops
 
@@ -341,10 +341,10 @@ def test_packed_tensors_get_the_bits_of_single_ones(taken, dtype):
     shapes = [(), (0,), (7, 5), (200, 100), (33,), (90, 101), (91, 99), (3,)]
     params, buffers = ([torch.randn(shape).to(dtype).t() for shape in shapes] for _ in range(2))
     iterates = [p - offset for p, offset in zip(params, buffers, strict=True)]
-    offsets.subtract_offsets(params, buffers, taken)
+    list_updates.subtract_offsets(params, buffers, taken)
     for p in params:
         p.mul_(0.9)
-    offsets.extrapolate(params, buffers, taken, 0.5)
+    list_updates.extrapolate(params, buffers, taken, 0.5, returns=False)
     for x, p, offset in zip(iterates, params, buffers, strict=True):
         assert torch.equal(offset, x.lerp(0.9 * x, 1.5) - 0.9 * x) and torch.equal(p, 0.9 * x + offset)
 
@@ -355,5 +355,5 @@ def test_subtracting_an_offset_and_adding_it_again_are_exact(dtype):
     before, p = (torch.randn(2, 100_000, generator=seed) * 10 ** torch.randn(2, 100_000, generator=seed)).to(
         dtype
     )
-    offsets.extrapolate([p], [offset := before], None, 1.0)
+    list_updates.extrapolate([p], [offset := before], None, 1.0, returns=False)
     assert torch.equal((p - offset).double(), p.double() - offset.double())

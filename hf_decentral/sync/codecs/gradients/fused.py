@@ -48,8 +48,12 @@ class FusedQuantizer(ABC):
         """Return the message for ``tiles + residual``, and store the new error in ``residual``."""
 
     @abstractmethod
-    def decode_into(self, target: Tiles, messages: Sequence[Tensor], weight: float, factor: float) -> None:
-        """Write ``factor`` times the sum of the messages, each decoded with ``weight``."""
+    def decode_into(
+        self, target: Tiles, messages: Sequence[Tensor], weight: float, factor: float, checksum: Tensor
+    ) -> None:
+        """Write ``factor`` times the sum of the messages, each decoded with ``weight``. If one shows an
+        overflow, write NaN to ``checksum``.
+        """
 
     def decode(self, message: Tensor, weight: float = 1.0) -> Tensor:
         """Return a message's float32 tiles, multiplied by ``weight``."""
@@ -62,7 +66,7 @@ class FusedQuantizer(ABC):
     def decode_sum(self, messages: Sequence[Tensor], weight: float) -> Tensor:
         """Return the sum of the messages' float32 tiles, each multiplied by ``weight``."""
         tiles = messages[0].new_empty(len(messages[0]), self._height, self._width, dtype=torch.float32)
-        self.decode_into(Tiles([tiles]), messages, weight, 1.0)
+        self.decode_into(Tiles([tiles]), messages, weight, 1.0, tiles.new_empty(1))
         return tiles
 
     def matches_twin(self) -> bool:
@@ -93,7 +97,7 @@ class FusedQuantizer(ABC):
         pair = message, message.flip(0)
         expected = torch.empty_like(matrix)
         chunk.unpack_from_tiles(self.twin.decode_mean(*pair), {"": expected})
-        self.decode_into(located, pair, 0.5, 1.0)
+        self.decode_into(located, pair, 0.5, 1.0, tiles.new_empty(1))
         checks.append(torch.equal(matrix, expected))
         checks.append(torch.equal(self.decode(message, 1 / 3), self.twin.decode(message, 1 / 3)))
         return all(checks)

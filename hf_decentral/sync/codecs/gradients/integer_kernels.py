@@ -16,7 +16,13 @@ from torch import Tensor
 
 from hf_decentral.sync.codecs.gradients import quantizer
 from hf_decentral.sync.codecs.gradients.fused import FusedQuantizer
-from hf_decentral.sync.codecs.gradients.kernel_parts import MOST_PROGRAMS, load_scales, locate, store_scales
+from hf_decentral.sync.codecs.gradients.kernel_parts import (
+    MOST_PROGRAMS,
+    flag_overflow,
+    load_scales,
+    locate,
+    store_scales,
+)
 from hf_decentral.sync.codecs.gradients.tile_table import Tiles
 
 _SMALLEST_ROW = tl.constexpr(quantizer.SMALLEST_ROW)
@@ -72,10 +78,19 @@ class FusedIntegerQuantizer(FusedQuantizer):
             )
         return message
 
-    def decode_into(self, target: Tiles, messages: Sequence[Tensor], weight: float, factor: float) -> None:
+    def decode_into(
+        self, target: Tiles, messages: Sequence[Tensor], weight: float, factor: float, checksum: Tensor
+    ) -> None:
         """Write ``factor`` times the sum of one or two messages, each decoded with ``weight``."""
         first, *others = (message.contiguous() for message in messages)
-        received = first, others[0] if others else None, self._message_bytes, self._height, self._width
+        received = (
+            first,
+            others[0] if others else None,
+            checksum,
+            self._message_bytes,
+            self._height,
+            self._width,
+        )
         options = self._get_options(target, self._word_rows)
         with torch.cuda.device_of(first):  # type: ignore[no-untyped-call]
             decode_strips[len(first), self._word_strips](
@@ -218,6 +233,7 @@ def round_strips(
 @triton.jit
 def _decode(
     message: tl.tensor,
+    checksum: tl.tensor,
     word_rows: tl.tensor,
     columns: tl.tensor,
     height: tl.tensor,
@@ -236,6 +252,7 @@ def _decode(
     else:
         values = (integers - 16 * high if PER_BYTE == 2 else integers).to(tl.float32)
     of_rows = load_scales(message, word_rows + HALF * word_height, word_rows < word_height) * weight
+    flag_overflow(checksum, of_rows)
     of_columns = load_scales(message, height + columns, columns < width)
     return values * of_columns[None, :] * of_rows[:, None]
 
@@ -247,6 +264,7 @@ def decode_strips(
     addresses: tl.tensor,
     first: tl.tensor,
     second: tl.tensor,
+    checksum: tl.tensor,
     message_bytes: tl.tensor,
     height: tl.tensor,
     width: tl.tensor,
@@ -263,9 +281,11 @@ def decode_strips(
     word_rows = tl.program_id(1) * ROWS + tl.arange(0, ROWS)
     columns = tl.arange(0, COLUMNS)
     for half in tl.static_range(PER_BYTE):
-        total = _decode(first + offset, word_rows, columns, height, width, weight, half, PER_BYTE)
+        total = _decode(first + offset, checksum, word_rows, columns, height, width, weight, half, PER_BYTE)
         if second is not None:
-            total += _decode(second + offset, word_rows, columns, height, width, weight, half, PER_BYTE)
+            total += _decode(
+                second + offset, checksum, word_rows, columns, height, width, weight, half, PER_BYTE
+            )
         rows = word_rows + half * word_height
         pointers, is_inside = locate(values, table, addresses, rows, columns, height, width, ALIGNED)
         tl.store(pointers, total * factor, is_inside & (word_rows < word_height)[:, None])

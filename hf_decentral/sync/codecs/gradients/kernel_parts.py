@@ -68,6 +68,13 @@ def store_scales(message: tl.tensor, indices: tl.tensor, scales: tl.tensor, mask
 
 
 @triton.jit
+def flag_overflow(checksum: tl.tensor, scales: tl.tensor) -> None:
+    """Write NaN to ``checksum`` if any of these scales is not finite."""
+    zeros = 0 * scales
+    tl.store(checksum + tl.zeros(scales.shape, tl.int32), zeros, zeros != 0)
+
+
+@triton.jit
 def floor_power_of_two(positive: tl.tensor) -> tl.tensor:
     """Round down to a power of two."""
     return (positive.to(tl.int32, bitcast=True) & 0x7F800000).to(tl.float32, bitcast=True)

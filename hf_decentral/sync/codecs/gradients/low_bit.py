@@ -25,8 +25,8 @@ _EXPONENT = 0x7F800000  # the mask of a float32's exponent bits
 SMALLEST_ROW = 2.0**-70
 SMALLEST_COLUMN = 2.0**-30
 _SMALLEST_UNIT = 2.0**-24
-_SPIKE = 5.0  # a gradient this many times as large as the next one
-_HARMLESS = 0.25  # a residual up to this share of the gradient's norm
+SPIKE = 5.0  # a gradient this many times as large as the next one
+HARMLESS = 0.25  # a residual up to this share of the gradient's norm
 
 
 class LowBitQuantizer(CompilableQuantizer):
@@ -194,7 +194,7 @@ def add_gradients_to_residual(
     left_over = compute_tile_norms(residual)
     # An unused parameter sends zeros and keeps its residual, which DDP would otherwise discard.
     used: Tensor = norm != 0
-    limit = torch.minimum(previous_norms / _SPIKE, left_over.div_(_HARMLESS))
+    limit = torch.minimum(previous_norms / SPIKE, left_over.div_(HARMLESS))
     torch.where(used, norm, previous_norms, out=previous_norms)
     torch.addcmul(tiles, residual, previous_norms >= limit, out=residual)
     return used

@@ -10,6 +10,7 @@ same bits, compiled or not.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -24,6 +25,8 @@ from hf_decentral.sync.codecs.gradients.tiles import (
     TileQuantizer,
 )
 
+LATE_SPIKE = 16
+"""A residual's message is not applied after a gradient so many times as large as the next."""
 _FLAG_BYTES = 4  # a message is a whole number of int32 values
 _SIGN_BIT = -(2**31)  # of a float32, as an int32
 
@@ -31,6 +34,8 @@ _SIGN_BIT = -(2**31)  # of a float32, as an int32
 @dataclass(frozen=True)
 class SplitFormat(SubBitFormat):
     """Low-rank factors of each tile, and a second message with the signs of its residual."""
+
+    fused_quantizer = ".sync.codecs.gradients.fused_subbit.FusedSplitQuantizer"
 
     def count_tile_bits(self, height: int, width: int) -> int:
         """Count the first message."""
@@ -50,8 +55,36 @@ class SplitQuantizer(SubBitQuantizer):
 
     def __init__(self, period: int, rank: int, height: int, width: int, device: torch.device) -> None:
         super().__init__(period, rank, height, width, device)
-        self._fields[-1] += _FLAG_BYTES
+        self.fields[-1] += _FLAG_BYTES
         self._shifts = torch.arange(8, dtype=torch.int32, device=device).view(8, 1, 1)
+
+    def encode(
+        self,
+        tiles: Tensor,
+        residual: Tensor,
+        norms: Tensor,
+        basis: Tensor,
+        turn: int,
+        signs: Tensor | None = None,
+    ) -> Tensor:
+        """Return the first message. If this step has sent the residual's ``signs``, subtract them first, and
+        flag them as applied.
+        """
+        if signs is None:
+            return self._encode(tiles, residual, norms, basis, turn)
+        # DDP discards the mean of an unused parameter, and the rest of a spike would undo its clipping.
+        tile_norms = low_bit.compute_tile_norms(tiles)
+        is_applied = (LATE_SPIKE * tile_norms > norms).flatten(1)
+        self.add_signs_(residual, signs, -is_applied.float())
+        message = self._encode(tiles, residual, norms, basis, turn, tile_norms)
+        view_flags(message).copy_(is_applied)
+        return message
+
+    def decode_with_signs(self, messages: Sequence[Tensor], signs: Sequence[Tensor]) -> Tensor:
+        """Return the mean of one or two senders' first messages, and of the signs that they apply."""
+        joined = torch.cat(list(messages))
+        weights = view_flags(joined).float().div_(len(messages))
+        return self.add_signs_(self._decode(joined, len(messages)), torch.cat(list(signs)), weights)
 
     def encode_signs(self, tiles: Tensor) -> Tensor:
         """Return the second message ``[N, bytes]`` for tiles ``[N, height, width]``, which stay unchanged."""

@@ -34,15 +34,15 @@ _SMALLEST_CHUNK = 1 << 21
 _LOWEST_RANK = 4
 _HIGHEST_RANK = 16
 _BITS_PER_SIGN = 4  # the rank grows until a message is this many times as large as its signs
-_LARGEST_FACTOR = 7
+LARGEST_FACTOR = 7
 # The first of two iterations reads only every fourth row, if that leaves enough of them. On real gradients
 # this enlarges the residual by about 1 %, and leaving that iteration out by 10 %.
 _LARGEST_STRIDE = 4
 _ROWS_PER_RANK = 16
 # Lower bounds of scales, whose products are then never subnormal: some devices would flush those to zero.
-_SMALLEST_ROW = 2.0**-80
-_SMALLEST_COLUMN = 2.0**-40
-_RIDGE = 1e-3  # of the leading direction; rounding can make weaker ones linearly dependent
+SMALLEST_LEFT = 2.0**-80
+SMALLEST_RIGHT = 2.0**-40
+RIDGE = 1e-3  # of the leading direction; rounding can make weaker ones linearly dependent
 
 
 @dataclass(frozen=True)
@@ -55,6 +55,7 @@ class SubBitFormat(TileFormat):
 
     needs_float64 = True
     takes_turn = True
+    fused_quantizer = ".sync.codecs.gradients.fused_subbit.FusedSubBitQuantizer"
     vector_chunks = 8  # in float32 they are over a fifth of GPT-2's bytes
 
     def scale_chunk_size(self, size: int) -> int:
@@ -85,7 +86,7 @@ class SubBitFormat(TileFormat):
     def make_state(self, residual: Tensor) -> dict[str, Tensor]:
         """Start without a basis. Estimate the last gradient's norm from the residual, which sums many."""
         norms = low_bit.compute_tile_norms(residual) / self.period
-        return {"norms": norms, "basis": residual.new_zeros(len(residual), self.rank, residual.shape[2])}
+        return {"norms": norms, "basis": norms.new_zeros(len(residual), self.rank, residual.shape[2])}
 
 
 def build(k: int = PERIODS[-1]) -> SubBitFormat:
@@ -111,11 +112,11 @@ class SubBitQuantizer(CompilableQuantizer):
 
     def __init__(self, period: int, rank: int, height: int, width: int, device: torch.device) -> None:
         super().__init__(height, width)
-        self._period = min(period, height)
+        self.period = min(period, height)
         self._rank = rank
-        self._fields = _count_field_bytes(period, rank, height, width)
-        self._first_stride = min(max(height // (_ROWS_PER_RANK * rank), 1), _LARGEST_STRIDE)
-        self._rows = torch.arange(0, height, self._period, device=device)
+        self.fields = _count_field_bytes(period, rank, height, width)
+        self.first_stride = min(max(height // (_ROWS_PER_RANK * rank), 1), _LARGEST_STRIDE)
+        self._rows = torch.arange(0, height, self.period, device=device)
         places = 2 ** torch.arange(8, device=device)
         words = torch.arange(256, device=device)[:, None]
         self._places = places.float()
@@ -123,9 +124,20 @@ class SubBitQuantizer(CompilableQuantizer):
         self._integers = (words // places[::4] % 16 - 8).float()
         draw = torch.Generator().manual_seed(0)
         noise = torch.randn(rank, width, generator=draw, dtype=torch.float32, device="cpu")
-        self._noise = noise.mul_(0.1 / math.sqrt(width)).to(device)  # revives directions that became zero
+        self.noise = noise.mul_(0.1 / math.sqrt(width)).to(device)  # revives directions that became zero
 
-    def encode(
+    def encode(self, tiles: Tensor, residual: Tensor, norms: Tensor, basis: Tensor, turn: int) -> Tensor:
+        """Return the message ``[N, bytes]`` for ``tiles + residual``, and leave the rest in ``residual``.
+
+        Args:
+            tiles: ``[N, height, width]``; overwritten.
+            norms: the norm ``[N, 1, 1]`` of each tile's last nonzero gradient; updated in place.
+            basis: the last step's leading directions ``[N, rank, width]``, or zeros; updated in place.
+            turn: the number of earlier steps.
+        """
+        return self._encode(tiles, residual, norms, basis, turn)
+
+    def _encode(
         self,
         tiles: Tensor,
         residual: Tensor,
@@ -134,25 +146,19 @@ class SubBitQuantizer(CompilableQuantizer):
         turn: int,
         tile_norms: Tensor | None = None,
     ) -> Tensor:
-        """Return the message ``[N, bytes]`` for ``tiles + residual``, and leave the rest in ``residual``.
-
-        Args:
-            tiles: ``[N, height, width]``; overwritten.
-            norms: the norm ``[N, 1, 1]`` of each tile's last nonzero gradient; updated in place.
-            basis: the last step's leading directions ``[N, rank, width]``, or zeros; updated in place.
-            turn: the number of earlier steps.
-            tile_norms: the norms of ``tiles``, if the caller has them.
-        """
-        # Each round starts one row later, or a parameter used in every second step would miss half its rows.
-        row = (turn + turn // self._period) % self._period
-        first = tiles.new_full((len(tiles), 1), row, dtype=torch.int32)
+        first = tiles.new_full((len(tiles), 1), self.find_first_row(turn), dtype=torch.int32)
         with low_bit.without_autocast(tiles):
             used = low_bit.add_gradients_to_residual(tiles, residual, norms, tile_norms)
             factors = self._take_factors(residual, used, basis, scratch=tiles)
             # An overflow must show whichever row it is in: zero times a norm that is not finite is NaN.
             signs = self._take_signs(residual, norms.mul(0).add_(used), first)
         fields = [field.flatten(1).view(torch.uint8) for field in (first, *signs, *factors)]
-        return torch.cat([*fields, fields[0].new_zeros(len(tiles), self._fields[-1])], 1)
+        return torch.cat([*fields, fields[0].new_zeros(len(tiles), self.fields[-1])], 1)
+
+    def find_first_row(self, turn: int) -> int:
+        """Return the first row that sends its signs after so many steps."""
+        # Each round starts one row later, or a parameter used in every second step would miss half its rows.
+        return (turn + turn // self.period) % self.period
 
     def decode(self, message: Tensor, weight: float = 1.0) -> Tensor:
         """Dequantize a message into float32 tiles ``[N, height, width]``, multiplied by ``weight``."""
@@ -177,7 +183,7 @@ class SubBitQuantizer(CompilableQuantizer):
 
     def _unpack_factors(self, messages: Tensor, senders: int) -> tuple[Tensor, Tensor]:
         """Return the arguments of :func:`_sum_products` for the senders' mean."""
-        *_, units, words, _ = torch.split(messages, self._fields, 1)
+        *_, units, words, _ = torch.split(messages, self.fields, 1)
         factors = self._integers.index_select(0, words.int().flatten()).view(len(messages), self._rank, -1)
         factors.mul_(low_bit.from_exponents(units)[:, None])
         left, right = torch.unflatten(factors, 0, (senders, -1)).tensor_split([self._height], 3)
@@ -185,7 +191,7 @@ class SubBitQuantizer(CompilableQuantizer):
 
     def _add_sent_rows_(self, tiles: Tensor, messages: Tensor, senders: int) -> Tensor:
         """Add the senders' mean of the rows that have the turn, and return the tiles."""
-        _, _, columns, signs, *_ = torch.split(messages, self._fields, 1)
+        _, _, columns, signs, *_ = torch.split(messages, self.fields, 1)
         sent = self._signs.index_select(0, signs.int().flatten()).view(len(messages), -1, self._width)
         sent.mul_(self.view_scales(messages).float()[:, :, None])
         sent.mul_(low_bit.from_exponents(columns)[:, None])
@@ -201,20 +207,20 @@ class SubBitQuantizer(CompilableQuantizer):
         rows, columns = self._run(low_bit.fit_row_column_scales, rest, scratch)
         weights = used / rows.mT
         right = basis
-        for stride in self._first_stride, 1:
+        for stride in self.first_stride, 1:
             sample = rest[:, ::stride]
             sample_weights = weights[:, :, ::stride]
-            left = right.add(self._noise).div_(columns) @ sample.mT
+            left = right.add(self.noise).div_(columns) @ sample.mT
             left = low_bit.orthonormalize(left.mul_(sample_weights))
             right = (left.mul_(sample_weights) @ sample).div_(columns)
         basis.copy_(low_bit.orthonormalize(right))
         # Each factor takes the root of a direction's strength, so both round strong directions most finely.
         roots = right.mul_(basis).sum(2, keepdim=True).abs_().sqrt_()
-        right, column_units = _round_factor(basis * roots * columns, _SMALLEST_COLUMN)
+        right, column_units = _round_factor(basis * roots * columns, SMALLEST_RIGHT)
         sent_right = right * column_units
         even = sent_right / columns
         left = (_invert_rows(even).div_(columns) @ rest.mT).contiguous()
-        left, row_units = _round_factor(left, _SMALLEST_ROW)
+        left, row_units = _round_factor(left, SMALLEST_LEFT)
         rest.baddbmm_((left * row_units).mT, sent_right, alpha=-1)
         digits = torch.cat([left, right], 2).add_(8)
         words = digits[:, :, ::2].add(digits[:, :, 1::2], alpha=16).to(torch.uint8)
@@ -258,8 +264,8 @@ def _sum_products(left: Tensor, right: Tensor) -> Tensor:
 def _round_factor(factor: Tensor, smallest_unit: float) -> tuple[Tensor, Tensor]:
     """Round ``[N, rank, lines]`` in place to 4-bit integers; return them, and each line's power of two."""
     largest = factor.abs().amax(1, keepdim=True)
-    units = low_bit.floor_power_of_two(largest.mul_(2 / (_LARGEST_FACTOR + 1)).clamp_(min=smallest_unit))
-    return factor.div_(units).round_().clamp_(-_LARGEST_FACTOR, _LARGEST_FACTOR), units
+    units = low_bit.floor_power_of_two(largest.mul_(2 / (LARGEST_FACTOR + 1)).clamp_(min=smallest_unit))
+    return factor.div_(units).round_().clamp_(-LARGEST_FACTOR, LARGEST_FACTOR), units
 
 
 def _invert_rows(rows: Tensor) -> Tensor:
@@ -267,7 +273,7 @@ def _invert_rows(rows: Tensor) -> Tensor:
     rows = rows.double()
     gram = rows @ rows.mT
     diagonal = gram.diagonal(dim1=1, dim2=2)
-    diagonal.add_(diagonal.amax(1, keepdim=True).clamp_(min=1e-30), alpha=_RIDGE)
+    diagonal.add_(diagonal.amax(1, keepdim=True).clamp_(min=1e-30), alpha=RIDGE)
     lower = torch.linalg.cholesky_ex(gram).L
     rows = torch.linalg.solve_triangular(lower, rows, upper=False)
     rows = torch.linalg.solve_triangular(lower.mT, rows, upper=True)
