@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from unittest.mock import patch
 
 import torch
 from torch import Tensor
 
 from hf_decentral.sync.allreduce.reduction import QuantizedReducer
+from hf_decentral.sync.codecs.gradients import low_bit
 from hf_decentral.sync.codecs.gradients.formats import build_format, count_messages
+from hf_decentral.sync.codecs.gradients.low_bit import add_gradients_to_residual
 from hf_decentral.sync.transport.collectives import CollectiveKind, Steps, WorkerPosition
 
 
@@ -46,19 +49,25 @@ class SimulatedAllReduce:
         if self._sends_residuals:
             for chunk in self.workers[0].list_residual_chunks():
                 simulate_collectives([worker.iter_residual_collectives(chunk) for worker in self.workers])
-        for chunk in self.workers[0].chunks:
-            simulate_collectives(
-                [
-                    worker.iter_all_reduce_collectives(chunk, local)
-                    for worker, local in zip(self.workers, rows, strict=True)
-                ]
-            )
+        with patch.object(low_bit, "add_gradients_to_residual", self._add_and_round):
+            for chunk in self.workers[0].chunks:
+                pairs = zip(self.workers, rows, strict=True)
+                simulate_collectives(
+                    [worker.iter_all_reduce_collectives(chunk, own) for worker, own in pairs]
+                )
         for worker in self.workers:
             worker.finish_step(worker.checksum)
             worker.turn += 1
             if self._residual_dtype:
                 for residual in worker._residuals.values():
                     residual.write(residual.read().to(self._residual_dtype))
+
+    def _add_and_round(self, tiles: Tensor, residual: Tensor, *norms: Tensor | None) -> Tensor:
+        """Below 4 bits, the kernels also round the residual once it includes the gradient."""
+        used = add_gradients_to_residual(tiles, residual, *norms)
+        if self._residual_dtype:
+            residual.copy_(residual.to(self._residual_dtype))
+        return used
 
 
 def simulate_collectives(workers: Sequence[Steps], workers_per_host: int = 1) -> None:

@@ -22,7 +22,7 @@ batch. The best of --rates is that of one machine with AdamW, on the first seed.
     split              one AdamW with `averaging=split`; its bits are those that a step waits for
     subbit             one AdamW with `averaging=subbit(32)`
     int4               one AdamW with `averaging=int4`
-    int4_gpu           the same with residuals in bf16, as a GPU keeps them
+    int4_gpu           the same with residuals in bf16, as a GPU keeps them; also split_gpu and subbit_gpu
     gossip             AccumAdam on `aer`, with one worker on each machine
     stream             AccumAdam with streamed gossip, as `launch --optim accumadam` runs it
     stream_adamw       the same with AdamW
@@ -86,7 +86,7 @@ from hf_decentral.sync.gossip.norms import RecentSteps
 from hf_decentral.sync.transport import InMemoryTransport
 
 ONE_MACHINE = ("half_batch", "nesterov")
-COMPRESSED = ("split", "subbit", "int4", "int4_gpu")
+COMPRESSED = ("split", "subbit", "int4", "split_gpu", "subbit_gpu", "int4_gpu")
 UNPACED = (*ONE_MACHINE, *COMPRESSED, "gossip")  # they have no period
 METHODS = (*UNPACED, "stream", "stream_adamw", "streaming_diloco", "sparseloco")
 WITH_ACCUMADAM = ("gossip", "stream")
@@ -156,7 +156,8 @@ def build_optimizer(run: Run, replicas: nn.ParameterList) -> torch.optim.Optimiz
         optimizer = TrainerAccumAdam(replicas, accum=1, horizon=SHORT, **settings)
     else:
         optimizer = torch.optim.AdamW(replicas, fused=True, **settings)
-    if run.method in COMPRESSED and (look_ahead := resolve_look_ahead_setting(run.method, None)):
+    code = run.method.removesuffix("_gpu")
+    if run.method in COMPRESSED and (look_ahead := resolve_look_ahead_setting(code, None)):
         LookAhead(optimizer, look_ahead)
     if run.optimizers == 1:
         return optimizer

@@ -16,13 +16,29 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 def run_checks(module, *names, **variables):
     """Call some functions of a module in a new process, with these environment variables."""
-    code = "; ".join([f"import {module} as checks", *(f"checks.{name}()" for name in names)])
+    code = f"import {__name__} as tools, {module} as checks; tools.speed_up_interpreter()"
+    code += "".join(f"; checks.{name}()" for name in names)
     root = Path(__file__).parents[3]
     environment = os.environ | variables
     ended = subprocess.run(
         [sys.executable, "-c", code], cwd=root, env=environment, capture_output=True, text=True
     )
     assert ended.returncode == 0, ended.stderr
+
+
+def speed_up_interpreter():
+    """It patches Triton's language again in each call of a nested function, which takes most of its time."""
+    from triton.runtime.interpreter import InterpretedFunction
+
+    call, patched = InterpretedFunction.__call__, set()
+
+    def call_without_patching(function, *args, **options):
+        if function in patched:
+            return function.rewrite()(*args, **options)
+        patched.add(function)
+        return call(function, *args, **options)
+
+    InterpretedFunction.__call__ = call_without_patching
 
 
 class Work(TorchDispatchMode):

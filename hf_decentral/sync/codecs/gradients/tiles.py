@@ -35,6 +35,7 @@ _SHARES_OF_REST = 0.3, 0.37, 0.47, 0.6, 1.0
 _ADAPTER_CHUNK = 1 << 20  # elements, on average; a small adapter gets only the last shares
 LARGEST_ENLARGED = 1 << 22  # elements up to which an adapter's messages grow to save kernels
 _SMALLEST_VECTOR_CHUNK = 1 << 13  # elements
+_VECTOR_SHARE = 1024  # a chunk of vectors that is smaller than one of matrices by more only costs kernels
 _HIDDEN_COST = 0.5  # of a bit that is sent during compute, relative to one that a step waits for
 _FOLDED = 16  # columns; so few that every format sends such a matrix in 4 bits
 
@@ -269,7 +270,7 @@ def _split_by_kind(shapes: Shapes, size: int, workers: int, fmt: TileFormat | No
         elif numel := math.prod(shape):
             kinds[()].append(GradientRowRange(name, 0, numel, 1))
     share = sum(part.height for part in kinds.get((), ())) // (fmt.vector_chunks if fmt else 1)
-    vector_size = min(size, max(share, _SMALLEST_VECTOR_CHUNK))
+    vector_size = min(size, max(share, _SMALLEST_VECTOR_CHUNK, size // _VECTOR_SHARE))
     return [
         _build_chunk(parts, workers, fmt if kind else None)
         for kind, ranges in kinds.items()
