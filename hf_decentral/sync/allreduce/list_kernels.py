@@ -72,9 +72,11 @@ def update_tensors(
             else:
                 offsets = _round(_round(values + share * (values - kept), like) - values, like)
                 offsets = tl.where(0 * offsets == 0, offsets, 0.0)
+                real = values
                 values = tl.where(is_taken, _round(values + offsets, like), values)
                 offsets = tl.where(is_taken, offsets, kept)
                 tl.store(buffer + indices, offsets, is_inside)
                 if UPDATE == "extrapolate_and_return":
-                    values -= offsets
+                    values = _round(values - offsets, like)
+                    is_inside &= values != real  # which is rare, so that this saves a pass
         tl.store(tensor + indices, _round(values, like), is_inside)

@@ -55,7 +55,7 @@ def shift(params: list[Tensor], offsets: list[Tensor], sign: int) -> None:
 
 def zero_if(tensors: list[Tensor], condition: Tensor) -> None:
     """Zero contiguous tensors of any floating dtypes, if a boolean scalar on their device is true."""
-    words = [x.view(torch.bfloat16) for x in tensors]
+    words = [x.view(-1).view(torch.bfloat16) for x in tensors]
     if words and not _run_in_triton("zero", words, words, condition):
         for x in tensors:
             x.masked_fill_(condition, 0.0)

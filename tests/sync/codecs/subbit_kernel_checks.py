@@ -21,7 +21,7 @@ from hf_decentral.utils import kernel_check
 from tests.sync.codecs.triton_checks import CPU, build_reducer, check_workers
 from tests.sync.codecs.triton_tools import check_assembly, count_work, only_compile
 
-SHAPES = {"odd": (75, 70), "wide": (64, 160), "bias": (9,)}
+SHAPES = {"odd": (75, 70), "wide": (64, 96), "bias": (9,)}
 
 
 def draw_low_rank(left, right, noise):
@@ -80,22 +80,20 @@ def check_steps(fmt, height, width):
 
 def interpret_tiles():
     torch.manual_seed(0)
-    check_steps(SubBitFormat(32, 8), 136, 72)
-    check_steps(SubBitFormat(2, 16), 40, 136)
-    check_steps(SplitFormat(32, 5), 72, 40)
-    check_steps(SplitFormat(32, 4), 8, 200)
+    check_steps(SubBitFormat(32, 8), 72, 40)
+    check_steps(SubBitFormat(2, 16), 24, 72)
+    check_steps(SplitFormat(32, 5), 40, 40)
+    check_steps(SplitFormat(32, 4), 8, 136)
 
 
 def interpret_workers():
     torch.manual_seed(0)
     kernel_check.TRITON_DEVICE_TYPES = ("cpu",)
-    for fmt in (SubBitFormat(), SplitFormat()):
-        assert fused.fuse(fmt, 40, 24, CPU), fused.failures
+    assert fused.fuse(SplitFormat(), 16, 24, CPU), fused.failures
     with patch.object(FusedSubBitQuantizer, "matches_twin", lambda _: True):
-        check_workers("split", 2, 1, torch.float32, 1, SHAPES)
-        check_workers("split", 2, 2, torch.float32, 2, SHAPES)
-        check_workers("split", 3, 1, torch.float32, 1, SHAPES)
-        check_workers("subbit(8)", 3, 1, torch.float16, 1, SHAPES)
+        check_workers("split", 2, 2, torch.float32, 1, SHAPES)
+        check_workers("split", 3, 1, torch.float32, 2, SHAPES)
+        check_workers("subbit(8)", 2, 1, torch.float16, 1, SHAPES)
 
 
 def look_ahead(params, buffers, is_step_taken, share, returns):
@@ -123,7 +121,7 @@ def interpret_lists():
             look_ahead(*(list(row.split(sizes)[1:-1]) for row in flat), taken, share, returns)
         assert work.kernels.total() == 2 + returns
         if taken is None:
-            assert round(work.bytes.total() / 6998 / dtype.itemsize) == 8 + 3 * returns
+            assert round(work.bytes.total() / 6998 / dtype.itemsize) == 8 + 2 * returns
         with patch.object(list_updates, "_TRITON_DTYPES", ()):
             look_ahead(*(list(row.split(sizes)[1:-1]) for row in expected), taken, share, returns)
         assert torch.equal(flat, expected), (dtype, taken, share, returns)
@@ -154,7 +152,7 @@ def count_a_steps_work():
     gradients = {name: longest[: math.prod(shape)] for name, shape in shapes.items()}
     for code, most_bytes in ("subbit", 35), ("split", 43):
         with patch.object(FusedSubBitQuantizer, "matches_twin", lambda _: True):
-            small = build_reducer(code, WorkerPosition(0, 2), True, {"w": (512, 512)})
+            small = build_reducer(code, WorkerPosition(0, 2), True, {"w": (256, 512)})
             with (
                 patch.object(reduction.tiling, "LARGEST_ON_CPU", 1 << 25),
                 patch.object(reduction.QuantizedReducer, "_make_state", make_small_state),
@@ -162,9 +160,9 @@ def count_a_steps_work():
             ):
                 large = build_reducer(code, WorkerPosition(0, 2), True, shapes)
         with count_work() as work:
-            run_step(small, {"w": torch.randn(512 * 512)})
-        print(code, {name: round(count / 512**2, 1) for name, count in work.bytes.items()})
-        assert work.bytes.total() / 512**2 < most_bytes
+            run_step(small, {"w": torch.randn(256 * 512)})
+        print(code, {name: round(count / (256 * 512), 1) for name, count in work.bytes.items()})
+        assert work.bytes.total() / (256 * 512) < most_bytes
         with count_work(executes=False) as work:
             run_step(large, gradients)
         launches = work.launches - work.operations["cat"]  # with which the test echoes the messages

@@ -1,4 +1,4 @@
-"""The Triton kernels of `int4` and `int8`, without a GPU."""
+"""The Triton kernels of the dense formats and of the look-ahead, without a GPU."""
 
 import pytest
 
@@ -6,6 +6,7 @@ from tests.sync.codecs.triton_tools import run_checks
 
 pytestmark = pytest.mark.slow
 CHECKS = "tests.sync.codecs.triton_checks"
+SUBBIT_CHECKS = "tests.sync.codecs.subbit_kernel_checks"
 
 
 def test_in_the_interpreter_they_agree_with_their_twin_in_four_launches():
@@ -14,3 +15,16 @@ def test_in_the_interpreter_they_agree_with_their_twin_in_four_launches():
 
 def test_they_compile_for_ampere_and_hopper_with_wide_accesses_and_no_spill(tmp_path):
     run_checks(CHECKS, "compile_for_gpus", TRITON_CACHE_DIR=str(tmp_path))
+
+
+@pytest.mark.parametrize("check", ["interpret_tiles", "interpret_workers", "interpret_lists"])
+def test_in_the_interpreter_subbit_split_and_the_look_ahead_agree_with_their_twins(check):
+    run_checks(SUBBIT_CHECKS, check, TRITON_INTERPRET="1")
+
+
+def test_a_step_of_the_llama_in_subbit_or_split_takes_at_most_400_launches():
+    run_checks(SUBBIT_CHECKS, "count_a_steps_work", TRITON_INTERPRET="1")
+
+
+def test_subbit_split_and_the_look_ahead_compile_with_no_spill(tmp_path):
+    run_checks(SUBBIT_CHECKS, "compile_for_gpus", TRITON_CACHE_DIR=str(tmp_path))

@@ -53,7 +53,7 @@ class FusedSubBitQuantizer(FusedQuantizer):
         inverse_gram = basis.new_empty(count, rank, rank)
         size = self._message_bytes
         message = basis.new_empty(count, size, dtype=torch.uint8)
-        _, row_scales, column_scales, bits, units, words, padding = message.split(self.twin.fields, 1)
+        _, row_scales, column_scales, bits, units, words, padding = torch.split(message, self.twin.fields, 1)
         inputs = *source.arguments, residual, signs, norms, squares
         scaled = residual, weights, scales
         factors = projector, inverse_gram, units, words, size, rank, height, width
