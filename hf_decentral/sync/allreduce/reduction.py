@@ -186,7 +186,8 @@ class QuantizedReducer:
         if has_residuals:
             early = self._early.pop(chunk)
             messages = adapter_residuals.list_messages(quantizer, message, early, self._position)
-            weight, factor = 1 / self._workers, 1.0
+            weight = 1 / self._workers
+            factor = 1.0
         signs = [self._split_by_sender(self._signs.pop(chunk).gathered)] if chunk in self._signs else []
         if target := self._locate(chunk, gradients):
             quantizer.decode_into(target, messages, weight, factor, self.checksum, *signs)
