@@ -60,6 +60,8 @@ class TileTable:
         self._transposes_tall = chunk.transposes_tall
         widths = width, *(part.width for part in chunk.parts)
         self._has_aligned_widths = not any(x % _ALIGNMENT for x in widths)
+        # Each stream has its own copy of the addresses, so none waits for another to make or to free it.
+        self._copies: dict[torch.Stream | None, tuple[list[int], Tensor]] = {}
 
     def locate(self, flat: Mapping[str, Tensor]) -> Tiles | None:
         """Return the tiles in these flat gradients; None unless all are contiguous and of one dtype."""
@@ -76,6 +78,14 @@ class TileTable:
             return None
         addresses = [x.data_ptr() for x in tensors]
         is_aligned = self._has_aligned_widths and not any(address % _ALIGNMENT for address in addresses)
-        # CUDA queues a copy of up to 64 kB without waiting for the device, also from unpinned memory.
-        on_host = torch.tensor(addresses, dtype=torch.int64, device="cpu")
-        return Tiles(tensors, self._table, on_host.to(device, non_blocking=True), is_aligned)
+        return Tiles(tensors, self._table, self._copy_to_device(addresses), is_aligned)
+
+    def _copy_to_device(self, addresses: list[int]) -> Tensor:
+        """Return the addresses on the device. They are copied only if they have changed."""
+        device = self._table.device
+        stream = torch.cuda.current_stream(device) if self._table.is_cuda else None
+        if stream not in self._copies or self._copies[stream][0] != addresses:
+            # CUDA queues a copy of up to 64 kB without waiting for the device, also from unpinned memory.
+            on_host = torch.tensor(addresses, dtype=torch.int64, device="cpu")
+            self._copies[stream] = addresses, on_host.to(device, non_blocking=True)
+        return self._copies[stream][1]
