@@ -17,7 +17,7 @@ from torch import Tensor
 from hf_decentral.sync.allreduce import hops
 from hf_decentral.sync.allreduce.residuals import SPIKE, Residual
 from hf_decentral.sync.codecs.gradients.formats import count_hops_between_hosts
-from hf_decentral.sync.codecs.gradients.narrow import NarrowQuantizer
+from hf_decentral.sync.codecs.gradients.narrow import NarrowQuantizer, WithResiduals
 from hf_decentral.sync.codecs.gradients.narrow_format import NarrowFormat
 from hf_decentral.sync.codecs.gradients.tiles import LARGEST_ENLARGED, GradientChunk
 from hf_decentral.sync.transport.collectives import CollectiveRequest, WorkerPosition
@@ -38,30 +38,40 @@ def join_residual_chunks(chunks: Iterable[GradientChunk]) -> list[GradientChunk]
 def exchange_residuals(
     quantizer: NarrowQuantizer, residuals: Sequence[Residual], position: WorkerPosition, checksum: Tensor
 ) -> Generator[CollectiveRequest, Tensor, list[Tensor]]:
-    """Yield the collectives that send some chunks' residuals, and return each chunk's gathered message.
+    """Yield the collectives that send some chunks' residuals, and return each chunk's gathered message,
+    as a view ``[senders, tiles, bytes]``.
 
     The residuals keep what was not sent, and an overflow shows in ``checksum``.
     """
-    message = yield from hops.exchange_residual(partial(_encode, quantizer, residuals), position, checksum)
+    # Two hosts send all shards to one receiver. Each chunk's tiles then stay adjacent, which saves a copy.
+    hosts = position.hosts
+    shards_per_message = hosts if count_hops_between_hosts(hosts) == 1 else 1
+    counts = [shards_per_message * residual.shape[1] for residual in residuals]
+    encode = partial(_encode, quantizer, residuals, counts)
+    message = yield from hops.exchange_residual(encode, position, checksum)
     checksum.add_(quantizer.view_scales(message).sum(dtype=torch.float32))
-    counts = [residual.shape[1] for residual in residuals]
-    by_shard = torch.unflatten(message, 0, (-1, sum(counts)))
-    return [own.flatten(0, 1) for own in torch.split(by_shard, counts, 1)]
+    by_sender = torch.unflatten(message, 0, (-1, sum(counts)))
+    return list(torch.split(by_sender, counts, 1))
 
 
 def _encode(
-    quantizer: NarrowQuantizer, residuals: Sequence[Residual], shards: slice, received: Tensor | None = None
+    quantizer: NarrowQuantizer, residuals: Sequence[Residual], counts: list[int], shards: slice, received: Tensor | None = None
 ) -> Tensor:
-    """Return the message for some shards of the residuals, plus the other hosts' ``received`` messages."""
+    """Return the message for some shards of the residuals, plus the other hosts' ``received`` messages.
+
+    Args:
+        counts: each residual's tiles in the message for one receiver.
+    """
     with ExitStack() as stack:
-        values = [stack.enter_context(residual.edit(shards)) for residual in residuals]
+        edited = [stack.enter_context(residual.edit(shards)) for residual in residuals]
+        values = [own.view(-1, count, *own.shape[2:]) for own, count in zip(edited, counts, strict=True)]
         joined = torch.cat(values, 1) if len(values) > 1 else values[0]
         if received is not None:
             others = quantizer.decode(received.flatten(0, 1))
             joined.add_(torch.unflatten(others, 0, received.shape[:2]).sum(0))
         message = quantizer.encode_residual(joined.flatten(0, 1))
         if len(values) > 1:
-            torch.split_with_sizes_copy(joined, [own.shape[1] for own in values], 1, out=values)
+            torch.split_with_sizes_copy(joined, counts, 1, out=values)
     return message
 
 
@@ -69,15 +79,9 @@ def list_messages(
     quantizer: NarrowQuantizer, gradients: Tensor, residuals: Tensor, position: WorkerPosition
 ) -> list[Tensor]:
     """Return a chunk's gathered messages by sender: first those of its gradients, then of its residuals."""
-    # A residual far larger than its gradient would undo the clipping of a spike. All workers decide by the
-    # same bytes.
-    early = quantizer.view_scales(residuals)
-    late = quantizer.view_scales(gradients)
-    early.masked_fill_(early.amax(1, keepdim=True) > SPIKE * late.amax(1, keepdim=True), 0)
-
     senders = position.hosts if count_hops_between_hosts(position.hosts) == 1 else 1
-    return [
-        message.flatten(0, 1)
-        for gathered in (gradients, residuals)
-        for message in torch.unflatten(gathered, 0, (position.workers_per_host, senders, -1)).unbind(1)
-    ]
+    messages = []
+    for gathered in (gradients, residuals):
+        by_worker = torch.unflatten(gathered, 0, (position.workers_per_host, senders, -1))
+        messages += [message.flatten(0, -2) for message in by_worker.unbind(1)]
+    return WithResiduals(messages, SPIKE)

@@ -30,16 +30,16 @@ _SIZES = {
     2: ((-0.3, 0), (1.4, 0), (1.4, 0.8)),
     3: ((-1.4, 0), (-0.4, 0), (0.5, 0), (1.5, 0), (1.5, 1 / 3), (1.5, 2 / 3), (1.5, 1)),
 }
-_OCTAVES = 14  # smaller columns than this below the largest do not count for the sizes
-_GAIN_MANTISSA = 20  # bits cut from a float32, which leaves four significant ones
-_ITERATIONS = 2  # multiplications of the basis by the squared Gram matrix
-_RIDGE = 1e-4  # added to the Gram matrix's diagonal, it keeps weak directions independent
-_LARGEST_FACTOR = 127
+OCTAVES = 14  # smaller columns than this below the largest do not count for the sizes
+GAIN_MANTISSA = 20  # bits cut from a float32, which leaves four significant ones
+ITERATIONS = 2  # multiplications of the basis by the squared Gram matrix
+RIDGE = 1e-4  # added to the Gram matrix's diagonal, it keeps weak directions independent
+LARGEST_FACTOR = 127
 # Lower bounds of scales, whose products are then never subnormal: some devices would flush those to zero.
-_SMALLEST_GAIN = 2.0**-70
-_SMALLEST_SQUARE = 2.0**-126
-_SMALLEST_ROW = 2.0**-20
-_SMALLEST_UNIT = 2.0**-40
+SMALLEST_GAIN = 2.0**-70
+SMALLEST_SQUARE = 2.0**-126
+SMALLEST_ROW = 2.0**-20
+SMALLEST_UNIT = 2.0**-40
 _CPU_BLOCK = 1 << 18  # elements that a CPU takes through several passes at a time, within its cache
 _LOW_BITS = 0x0101010101010101  # the lowest bit of each byte of an int64
 _GATHER_BITS = 0x0102040810204080  # a product with this has those eight bits in its highest byte
@@ -51,6 +51,19 @@ def count_field_bytes(widths: tuple[int, ...], rank: int, columns: int) -> list[
     """
     sizes = [2 * 2 ** widths[0], rank, rank * len(widths[1:]), sum(widths) * columns // 8]
     return [*sizes, sum(sizes) % 2]
+
+
+class WithResiduals(list[Tensor]):
+    """The senders' messages of gradients, and then of residuals.
+
+    A residual far larger than its gradient would undo the clipping of a spike. So a tile of it decodes to
+    zero if its largest gain is over ``spike`` times the gradient's. All workers decide by the same bytes.
+    """
+
+    def __init__(self, messages: Sequence[Tensor], spike: float) -> None:
+        super().__init__(messages)
+        self.senders = len(messages) // 2
+        self.spike = spike
 
 
 class NarrowQuantizer:
@@ -74,20 +87,21 @@ class NarrowQuantizer:
         gain_bits, *directions = widths
         floats = partial(torch.tensor, dtype=torch.float32, device=device)
         spacings = [_SPACING[bits] * (1 if k else _FIRST_SPACING) for k, bits in enumerate(directions)]
-        self._spacings = floats(spacings)[:, None]
+        self.spacings = floats(spacings)[:, None]
         self._tops = floats([2**bits - 1 for bits in directions])[:, None]  # of the digits
         self._middles = self._tops / 2
         self._lowest_levels = -self._tops
         self._first_positive = self._middles.ceil()
-        self._deviations, self._up = floats(_SIZES[gain_bits]).T
+        self.size_rules = floats(_SIZES[gain_bits])
+        self._deviations, self._up = self.size_rules.T
         planes = [(row, bit) for row, bits in enumerate(widths) for bit in range(bits)]
         self._plane_rows, self._plane_bits = torch.tensor(planes, device=device).T.contiguous()
         spread = [sum((byte >> bit & 1) << 8 * bit for bit in range(8)) for byte in range(256)]
         self._spread = torch.tensor(spread, device=device)
         draw = torch.Generator().manual_seed(0)
         start = torch.randn(len(directions), rank, generator=draw, dtype=torch.float32, device="cpu")
-        self._start = start.double().to(device)
-        self._ridge = torch.eye(rank, dtype=torch.float64, device=device).mul_(_RIDGE * rank)
+        self.start = start.double().to(device)
+        self._ridge = torch.eye(rank, dtype=torch.float64, device=device).mul_(RIDGE * rank)
         self._zero = floats(0)
         self._padding = torch.zeros(1, self._fields[-1], dtype=torch.uint8, device=device)
         self._ones = floats([[[1] * rank]])  # a product with it sums a short axis faster than sum() does
@@ -119,7 +133,11 @@ class NarrowQuantizer:
     def decode_sum(self, messages: Sequence[Tensor], weight: float) -> Tensor:
         """Return ``weight`` times the sum of the tiles in some messages, bitwise equal on every device."""
         is_power_of_two = math.frexp(weight)[0] == 0.5  # then it scales a factor exactly, and saves a pass
-        fields = self._unpack(torch.cat(list(messages)), weight if is_power_of_two else 1.0)
+        joined = torch.cat(list(messages))
+        if isinstance(messages, WithResiduals):
+            late, early = self.view_scales(joined).chunk(2)
+            early.masked_fill_(early[:, -1:] > messages.spike * late[:, -1:], 0)
+        fields = self._unpack(joined, weight if is_power_of_two else 1.0)
         count = len(messages[0])
         bases, digits, gains = (torch.unflatten(field, 0, (-1, count)) for field in fields)
         total = bases.new_empty(count, *self._tile_shape)
@@ -175,16 +193,16 @@ class NarrowQuantizer:
         An orthogonal iteration replaces ``eigh``, which would make the host wait for a GPU.
         """
         gram = self._compute_gram(tiles, scratch)
-        gram.div_(gram.amax((1, 2), keepdim=True).clamp_(min=_SMALLEST_GAIN))
+        gram.div_(gram.amax((1, 2), keepdim=True).clamp_(min=SMALLEST_GAIN))
         exact_rows = gram.diagonal(dim1=1, dim2=2).sqrt()[:, None]
-        rows = exact_rows.clamp(min=_SMALLEST_ROW)  # Adam weighs them equally too
+        rows = exact_rows.clamp(min=SMALLEST_ROW)  # Adam weighs them equally too
         gram = torch.addcdiv(self._ridge, gram, rows * rows.mT)  # in float64 from here on
         squared = torch.bmm(gram, gram)
-        basis = self._start.expand(len(tiles), -1, -1)
-        for _ in range(_ITERATIONS):
+        basis = self.start.expand(len(tiles), -1, -1)
+        for _ in range(ITERATIONS):
             basis = low_bit.orthonormalize(torch.bmm(basis, squared))
         # Halfway to equal strengths, so that a column's gain suits its weaker directions too.
-        strengths = torch.bmm(basis, gram).mul_(basis).sum(2, keepdim=True).clamp_(min=_RIDGE).pow_(1 / 4)
+        strengths = torch.bmm(basis, gram).mul_(basis).sum(2, keepdim=True).clamp_(min=RIDGE).pow_(1 / 4)
         basis = basis.float()
         return basis.div(rows).div_(strengths), basis.mul_(exact_rows).mul_(strengths)
 
@@ -197,21 +215,21 @@ class NarrowQuantizer:
         for block, out in zip(*(torch.split(x, self._tiles_per_block) for x in (tiles, gram)), strict=True):
             squares = torch.mul(block, block, out=scratch[: len(block)])
             sums = torch.bmm(self._ones.expand(len(block), -1, -1), squares)
-            weighted = torch.mul(block, sums.clamp_(min=_SMALLEST_SQUARE).rsqrt_(), out=squares)
+            weighted = torch.mul(block, sums.clamp_(min=SMALLEST_SQUARE).rsqrt_(), out=squares)
             torch.bmm(weighted, block.mT, out=out)
         return gram
 
     def _choose_gains(self, lengths: Tensor) -> tuple[Tensor, Tensor]:
         """Return each tile's sizes ``[N, 1, sizes]``, and the index of each column's nearest one."""
-        logs = lengths.clamp(min=_SMALLEST_GAIN).log2_()
+        logs = lengths.clamp(min=SMALLEST_GAIN).log2_()
         largest = logs.amax(2, keepdim=True)
-        weights = torch.gt(logs, largest - _OCTAVES, out=torch.empty_like(logs))
+        weights = torch.gt(logs, largest - OCTAVES, out=torch.empty_like(logs))
         weights.div_(weights.sum(2, keepdim=True))
         mean = (logs * weights).sum(2, keepdim=True)
         deviation = logs.sub_(mean).square_().mul_(weights).sum(2, keepdim=True).sqrt_()
         spaced = torch.addcmul(mean, deviation, self._deviations).clamp_(max=largest).lerp_(largest, self._up)
-        words = spaced.exp2_().clamp_(min=_SMALLEST_GAIN).view(torch.int32)
-        rounded = words.add_(1 << _GAIN_MANTISSA - 1).bitwise_and_(-1 << _GAIN_MANTISSA).view(torch.float32)
+        words = spaced.exp2_().clamp_(min=SMALLEST_GAIN).view(torch.int32)
+        rounded = words.add_(1 << GAIN_MANTISSA - 1).bitwise_and_(-1 << GAIN_MANTISSA).view(torch.float32)
         sizes = torch.cat([self._zero.expand(len(rounded), 1, 1), rounded], 2)
         limits = rounded.lerp(sizes[:, :, :-1], 0.5)
         is_above = lengths.new_empty(len(lengths), limits.shape[2], lengths.shape[2])  # bool is slow on CPUs
@@ -224,9 +242,9 @@ class NarrowQuantizer:
         is_sent = gains.sign()
         count = is_sent.sum(2, keepdim=True).clamp_(min=1)
         spacings = (
-            torch.linalg.vector_norm(values, dim=2, keepdim=True).mul_(self._spacings).div_(count.sqrt_())
+            torch.linalg.vector_norm(values, dim=2, keepdim=True).mul_(self.spacings).div_(count.sqrt_())
         )
-        digits = torch.addcdiv(self._first_positive, values, spacings.clamp_(min=_SMALLEST_UNIT))
+        digits = torch.addcdiv(self._first_positive, values, spacings.clamp_(min=SMALLEST_UNIT))
         digits.floor_().clamp_(min=0).clamp_(max=self._tops)
         levels = torch.add(self._lowest_levels, digits, alpha=2)
         energies = torch.linalg.vector_norm(levels.mul_(is_sent), dim=2, keepdim=True).square_()
@@ -255,5 +273,5 @@ class NarrowQuantizer:
 def _round_basis(basis: Tensor) -> tuple[Tensor, Tensor]:
     """Round ``[N, directions, rank]`` to 8-bit integers; return them, and each row's power of two."""
     largest = basis.abs().amax(1, keepdim=True)
-    units = low_bit.floor_power_of_two(largest.mul_(2 / _LARGEST_FACTOR).clamp_(min=_SMALLEST_UNIT))
+    units = low_bit.floor_power_of_two(largest.mul_(2 / LARGEST_FACTOR).clamp_(min=SMALLEST_UNIT))
     return basis.div_(units).round_(), units

@@ -28,7 +28,7 @@ _DECAY = 1.3  # with its residual, a gradient's k-th direction has about k ** -1
 _SAVED_ERROR = 0.637, 0.244, 0.082, 0.026  # by each further bit, for a unit Gaussian (Max 1960)
 _GAIN_BITS = 3
 _FEWEST_WIDTHS = 2, 1, 1  # coarser gains lose far less than a single direction does
-_LONGEST_TILE = 1 << 12  # columns; further ones would save little, and share the gains' sizes
+LONGEST_TILE = 1 << 12  # columns; further ones would save little, and share the gains' sizes
 
 
 @dataclass(frozen=True)
@@ -47,6 +47,7 @@ class NarrowFormat(TileFormat):
 
     needs_float64 = True
     can_send_residual = True
+    fused_quantizer = ".sync.codecs.gradients.narrow_kernels.FusedNarrowQuantizer"
 
     def plan_chunk(self, parts: tuple[GradientRowRange, ...], workers: int) -> GradientChunk:
         """Choose the most directions' bits that fit the budget, in the tiles that send the fewest bytes."""
@@ -71,7 +72,7 @@ class NarrowFormat(TileFormat):
     ) -> list[tuple[int, int, int]]:
         """Return shapes with ever more tiles along the long side; one of them needs no tile of padding."""
         across = math.ceil(rank / WIDE)
-        fewest = math.ceil(columns / _LONGEST_TILE)
+        fewest = math.ceil(columns / LONGEST_TILE)
         shapes = []
         for along in range(fewest, fewest + workers):
             long = 8 * math.ceil(columns / along / 8)  # a byte holds a bit of eight columns

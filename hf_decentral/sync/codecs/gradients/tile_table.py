@@ -9,6 +9,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from hf_decentral.sync.codecs.gradients.narrow_format import NarrowFormat
 from hf_decentral.sync.codecs.gradients.tiles import GradientChunk
 
 _DTYPES = torch.float32, torch.bfloat16, torch.float16
@@ -44,20 +45,26 @@ class Tiles(NamedTuple):
 class TileTable:
     """Has a row for each tile: its gradient's index, its offset and row stride there, and its used height
     and width. The addresses are read in each step, since a gradient may get new memory.
+
+    A tile that lies transposed in its gradient has minus its column stride in place of the row stride. Only
+    the kernels of an adapter's format read that.
     """
 
     def __init__(self, chunk: GradientChunk, device: torch.device) -> None:
         count, height, width = chunk.shape
         rows = []
         for index, part in enumerate(chunk.parts):
-            for top, left in product(range(0, part.height, height), range(0, part.width, width)):
-                offset = (part.first + top) * part.width + left
-                used = min(height, part.height - top), min(width, part.width - left)
-                rows.append((index, offset, part.width, *used))
+            oriented = part.orient(chunk.transposes_tall)
+            for top, left in product(range(0, oriented.height, height), range(0, oriented.width, width)):
+                used = min(height, oriented.height - top), min(width, oriented.width - left)
+                if oriented == part:
+                    rows.append((index, (part.first + top) * part.width + left, part.width, *used))
+                else:
+                    rows.append((index, (part.first + left) * part.width + top, -part.width, *used))
         rows += [(0, 0, 0, 0, 0)] * (count - len(rows))
         self._table = torch.tensor(rows, dtype=torch.int64, device=device)
         self._parts = chunk.parts
-        self._transposes_tall = chunk.transposes_tall
+        self._is_readable = not chunk.transposes_tall or isinstance(chunk.format, NarrowFormat)
         widths = width, *(part.width for part in chunk.parts)
         self._has_aligned_widths = not any(x % _ALIGNMENT for x in widths)
         # Each stream has its own copy of the addresses, so none waits for another to make or to free it.
@@ -74,7 +81,7 @@ class TileTable:
             is_plain = type(x) is Tensor and x.is_contiguous()
             if not (is_plain and is_long_enough and (x.dtype, x.device) == (dtype, device)):
                 return None
-        if dtype not in _DTYPES or self._transposes_tall:
+        if dtype not in _DTYPES or not self._is_readable:
             return None
         addresses = [x.data_ptr() for x in tensors]
         is_aligned = self._has_aligned_widths and not any(address % _ALIGNMENT for address in addresses)

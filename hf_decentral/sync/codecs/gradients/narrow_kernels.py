@@ -1,0 +1,449 @@
+"""The Triton kernels of an adapter's format. Their twin, and the message's layout, are in narrow.py.
+
+One program encodes a whole tile. It sweeps several times over the columns, a *block* at a time, and holds the
+small matrices in registers, padded to ``SIDE`` rows and columns. The sizes, strides and widths are ordinary
+arguments, so an adapter of one rank compiles each kernel once.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from itertools import accumulate
+
+import torch
+import triton
+import triton.language as tl
+from torch import Tensor
+
+from hf_decentral.sync.codecs.gradients import low_bit, narrow
+from hf_decentral.sync.codecs.gradients.adapters import WIDE
+from hf_decentral.sync.codecs.gradients.fused import FusedQuantizer
+from hf_decentral.sync.codecs.gradients.kernel_parts import (
+    SMALLEST_DOT,
+    floor_power_of_two,
+    load_powers,
+    load_scales,
+    round_to_bf16,
+    store_powers,
+    store_scales,
+)
+from hf_decentral.sync.codecs.gradients.narrow_format import LONGEST_TILE, NarrowFormat
+from hf_decentral.sync.codecs.gradients.tile_table import Tiles
+
+_SPIKE = tl.constexpr(low_bit._SPIKE)
+_HARMLESS = tl.constexpr(low_bit._HARMLESS)
+_OCTAVES = tl.constexpr(narrow.OCTAVES)
+_GAIN_UNIT = tl.constexpr(1 << narrow.GAIN_MANTISSA)
+_MULTIPLICATIONS = tl.constexpr(2 * narrow.ITERATIONS)
+_RIDGE = tl.constexpr(narrow.RIDGE)
+_LARGEST_FACTOR = tl.constexpr(narrow.LARGEST_FACTOR)
+_SMALLEST_GAIN = tl.constexpr(narrow.SMALLEST_GAIN)
+_SMALLEST_SQUARE = tl.constexpr(narrow.SMALLEST_SQUARE)
+_SMALLEST_ROW = tl.constexpr(narrow.SMALLEST_ROW)
+_SMALLEST_UNIT = tl.constexpr(narrow.SMALLEST_UNIT)
+_LONGEST_TILE = tl.constexpr(LONGEST_TILE)
+_LOW_BITS = tl.constexpr(0x01010101)  # the lowest bit of each byte of an int32
+_BLOCK_ELEMENTS = 1 << 11
+_SIZES = ["message_bytes", "rank", "width", "is_tall", "has_table", "gain_sizes", "directions"]
+
+
+class FusedNarrowQuantizer(FusedQuantizer):
+    """Encodes in one kernel, and decodes up to four messages in another."""
+
+    def __init__(self, fmt: NarrowFormat, height: int, width: int, device: torch.device) -> None:
+        super().__init__(fmt, height, width, device)
+        rank, self._columns = (width, height) if fmt.is_tall else (height, width)
+        self._directions = len(fmt.widths) - 1
+        self._start = self.twin.start.float()
+        first_planes = torch.tensor([0, *accumulate(fmt.widths)], dtype=torch.int32, device=device)
+        tile = rank, self._columns, int(fmt.is_tall)
+        self._layout = first_planes, self._message_bytes, *tile, 2 ** fmt.widths[0], self._directions
+        self._no_table = first_planes.new_empty(1, dtype=torch.int64)
+        side = max(SMALLEST_DOT.value, triton.next_power_of_2(rank))
+        self._options = {"SIDE": side, "BLOCK": _BLOCK_ELEMENTS // side, "num_warps": 8, "num_stages": 1}
+
+    @staticmethod
+    def fits(height: int, width: int) -> bool:
+        """Return whether a program can hold a tile's Gram matrix, and one value for each column."""
+        return min(height, width) <= WIDE and max(height, width) <= LONGEST_TILE
+
+    def encode(self, tiles: Tensor | Tiles, residual: Tensor, norms: Tensor) -> Tensor:
+        """Return the message for ``tiles + residual``, leave the rest in ``residual``, and update ``norms``."""
+        return self._encode(Tiles.of(tiles), residual, norms, is_alone=False)
+
+    def encode_residual(self, residual: Tensor) -> Tensor:
+        """Return the message for a residual alone, and leave the rest in it."""
+        unused = residual.new_empty(len(residual), dtype=torch.float32)
+        return self._encode(Tiles([unused]), residual, unused, is_alone=True)
+
+    def decode_into(self, target: Tiles, messages: Sequence[Tensor], weight: float, factor: float) -> None:
+        """Write ``factor`` times the sum of one to four messages, each decoded with ``weight``."""
+        count = len(messages)
+        rule = (messages.senders, messages.spike) if isinstance(messages, narrow.WithResiduals) else (count, 1)
+        received = [message.contiguous() for message in messages]
+        received += received[:1] * (4 - count)
+        grid = len(received[0]), math.ceil(self._columns / self._options["BLOCK"])
+        factors = float(rule[1]), float(weight), float(factor)
+        with torch.cuda.device_of(received[0]):  # type: ignore[no-untyped-call]
+            decode_blocks[grid](
+                *self._list_arguments(target), *received, count, rule[0], *factors, **self._options
+            )
+        torch.autograd.graph.increment_version(target.tensors)  # as torch's own copy would
+
+    def _encode(self, source: Tiles, residual: Tensor, norms: Tensor, is_alone: bool) -> Tensor:
+        count = len(residual)
+        message = residual.new_empty(count, self._message_bytes, dtype=torch.uint8)
+        scratch = residual.new_empty(count, 2 + self._directions, self._columns, dtype=torch.float32)
+        tensors = residual, norms, message, scratch, self._start, self.twin.spacings, self.twin.size_rules
+        with torch.cuda.device_of(residual):  # type: ignore[no-untyped-call]
+            encode_tiles[count,](*self._list_arguments(source), *tensors, int(is_alone), **self._options)
+        return message
+
+    def _list_arguments(self, tiles: Tiles) -> tuple[Tensor | int | None, ...]:
+        """Return both kernels' first arguments. A table of None would compile them a second time."""
+        if tiles.table is None:
+            return tiles.tensors[0], self._no_table, self._no_table, 0, *self._layout
+        return *tiles.arguments, 1, *self._layout
+
+
+@triton.jit
+def _locate(
+    values: tl.tensor,
+    table: tl.tensor,
+    addresses: tl.tensor,
+    has_table: tl.tensor,
+    rank: tl.tensor,
+    width: tl.tensor,
+    is_tall: tl.tensor,
+) -> tl.tuple:
+    """Return the *view* of this program's tile as ``[rank, columns]``: its start, strides and used sizes."""
+    tile = tl.program_id(0).to(tl.int64)
+    start = values + tile * rank * width
+    stride = tl.where(is_tall != 0, rank, width).to(tl.int64)
+    if has_table:
+        entry = table + 5 * tile
+        start = tl.load(addresses + tl.load(entry)).to(values.dtype) + tl.load(entry + 1)
+        stride = tl.load(entry + 2)
+        rank = tl.load(entry + 3 + is_tall).to(tl.int32)
+        width = tl.load(entry + 4 - is_tall).to(tl.int32)
+    is_transposed = (stride < 0) != (is_tall != 0)
+    stride = tl.abs(stride)
+    return start, tl.where(is_transposed, 1, stride), tl.where(is_transposed, stride, 1), rank, width
+
+
+@triton.jit
+def _find_block(view: tl.tuple, left: tl.tensor, SIDE: tl.constexpr, BLOCK: tl.constexpr) -> tl.tuple:
+    """Return the pointers to the block from column ``left`` on, and a mask that leaves out its padding."""
+    start, row_stride, column_stride, rank, width = view
+    rows = tl.arange(0, SIDE)[:, None]
+    columns = left + tl.arange(0, BLOCK)[None, :]
+    return start + rows * row_stride + columns * column_stride, (rows < rank) & (columns < width)
+
+
+@triton.jit
+def _load_block(view: tl.tuple, left: tl.tensor, SIDE: tl.constexpr, BLOCK: tl.constexpr) -> tl.tensor:
+    pointers, is_inside = _find_block(view, left, SIDE, BLOCK)
+    return tl.load(pointers, is_inside, other=0.0).to(tl.float32)
+
+
+@triton.jit
+def _find_planes(first_planes: tl.tensor, count: tl.tensor, ROWS: tl.constexpr) -> tl.tuple:
+    """Return the first bit plane and the bits of ``count`` rows of digits: the gains', or the directions'."""
+    rows = tl.arange(0, ROWS)[:, None]
+    first = tl.load(first_planes + rows, rows < count, other=0)
+    return first, tl.load(first_planes + rows + 1, rows < count, other=0) - first
+
+
+@triton.jit
+def _store_digits(
+    planes: tl.tensor, first: tl.tensor, bits: tl.tensor, left: tl.tensor, width: tl.tensor, digits: tl.tensor
+) -> None:
+    """Write a block of digits into its rows' bit planes, eight columns to a byte."""
+    spread = (digits * 0x204081) & _LOW_BITS  # bit k of a digit moves to byte k
+    groups = tl.reshape(spread, (digits.shape[0], digits.shape[1] // 8, 8))
+    words = tl.sum(groups << tl.arange(0, 8)[None, None, :], 2)
+    places = left // 8 + tl.arange(0, digits.shape[1] // 8)[None, :]
+    for bit in tl.static_range(4):
+        pointers = planes + (first + bit) * (width // 8) + places
+        tl.store(pointers, (words >> (8 * bit)).to(tl.uint8), (bit < bits) & (places < width // 8))
+
+
+@triton.jit
+def _load_digits(
+    planes: tl.tensor,
+    first: tl.tensor,
+    bits: tl.tensor,
+    left: tl.tensor,
+    width: tl.tensor,
+    BLOCK: tl.constexpr,
+) -> tl.tensor:
+    """Return the block that ``_store_digits`` has written."""
+    places = left // 8 + tl.arange(0, BLOCK // 8)[None, :]
+    words = tl.zeros((first.shape[0], BLOCK // 8), tl.int32)
+    for bit in tl.static_range(4):
+        pointers = planes + (first + bit) * (width // 8) + places
+        words |= tl.load(pointers, (bit < bits) & (places < width // 8), other=0).to(tl.int32) << (8 * bit)
+    spread = (words[:, :, None] >> tl.arange(0, 8)[None, None, :]) & _LOW_BITS
+    return tl.reshape((spread * 0x01020408) >> 24, (first.shape[0], BLOCK))  # byte k moves to bit k
+
+
+@triton.jit
+def _decode_block(
+    message: tl.tensor, layout: tl.tuple, left: tl.tensor, SIDE: tl.constexpr, BLOCK: tl.constexpr
+) -> tl.tensor:
+    """Return a block of a tile's message. Every product and sum is exact, as in the twin."""
+    first_planes, rank, width, gain_sizes, directions = layout
+    rows = tl.arange(0, SIDE)[:, None]
+    columns = tl.arange(0, SIDE)[None, :]
+    exponents = message + 2 * gain_sizes
+    planes = exponents + rank * (1 + directions)
+    has_factor = (rows < rank) & (columns < directions)
+    basis = tl.load(exponents + (1 + columns) * rank + rows, has_factor, other=0).to(tl.int8, bitcast=True)
+    first, bits = _find_planes(first_planes + 1, directions, SIDE)
+    levels = 2 * _load_digits(planes, first, bits, left, width, BLOCK) - ((1 << bits) - 1)
+    first, bits = _find_planes(first_planes, 1, 1)
+    indices = _load_digits(planes, first, bits, left, width, BLOCK)
+    gains = load_scales(message, indices, indices < gain_sizes)
+    integers = tl.dot(basis.to(tl.float16), levels.to(tl.float16))
+    return integers * load_powers(exponents + rows, rows < rank) * gains
+
+
+@triton.jit
+def _find_directions(gram: tl.tensor, start: tl.tensor, rank: tl.tensor, directions: tl.tensor) -> tl.tuple:
+    """Return the matrices ``[directions, rank]`` that map a column to its values, and back.
+
+    The twin squares the Gram matrix and uses Cholesky QR, which needs float64. Twice as many plain
+    multiplications with the modified Gram-Schmidt method find the same basis in float32.
+    """
+    rows = tl.arange(0, gram.shape[0])[:, None]
+    columns = tl.arange(0, gram.shape[0])[None, :]
+    gram /= tl.maximum(tl.max(gram), _SMALLEST_GAIN)
+    exact_scales = tl.sqrt(tl.sum(tl.where(rows == columns, gram, 0.0), 0))
+    scales = tl.maximum(exact_scales, _SMALLEST_ROW)
+    gram = gram / (scales[:, None] * scales[None, :]) + tl.where(rows == columns, _RIDGE * rank, 0.0)
+    directions = tl.minimum(directions, rank)
+    basis = tl.load(start + rows * rank + columns, (rows < directions) & (columns < rank), other=0.0)
+    product = basis
+    for multiplication in range(0, _MULTIPLICATIONS + 1, 1):  # the last one only measures the strengths
+        basis = product
+        for k in range(0, tl.where(multiplication > 0, directions, 0), 1):
+            row = tl.sum(tl.where(rows == k, basis, 0.0), 0)[None, :]
+            row *= tl.rsqrt(tl.maximum(tl.sum(row * row), _SMALLEST_SQUARE))
+            overlaps = tl.where(rows > k, tl.sum(basis * row, 1)[:, None], 0.0)
+            basis = tl.where(rows == k, row, basis - overlaps * row)
+        product = tl.dot(basis, gram, input_precision="ieee")
+    strengths = tl.sqrt(tl.sqrt(tl.maximum(tl.sum(product * basis, 1), _RIDGE)))[:, None]
+    return basis / scales[None, :] / strengths, basis * exact_scales[None, :] * strengths
+
+
+@triton.jit
+def _choose_gains(
+    lengths: tl.tensor,
+    is_inside: tl.tensor,
+    norms: tl.tensor,
+    message: tl.tensor,
+    size_rules: tl.tensor,
+    gain_sizes: tl.tensor,
+) -> tl.tuple:
+    """Write the gains' sizes. Return each column's nearest one, and its index."""
+    logs = tl.log2(tl.maximum(lengths, _SMALLEST_GAIN))
+    largest = tl.max(logs)
+    is_counted = is_inside & (logs > largest - _OCTAVES)
+    count = tl.sum(is_counted.to(tl.float32))
+    mean = tl.sum(tl.where(is_counted, logs, 0.0)) / count
+    deviation = tl.sqrt(tl.sum(tl.where(is_counted, (logs - mean) * (logs - mean), 0.0)) / count)
+    overflow = tl.abs(norms + largest) * 0.0  # NaN if either is not finite
+    store_scales(message, 0, overflow, None)
+
+    gains = tl.zeros_like(lengths)
+    indices = tl.zeros(lengths.shape, tl.int32)
+    previous = 0.0
+    for index in range(1, gain_sizes, 1):
+        spaced = tl.minimum(mean + deviation * tl.load(size_rules + 2 * index - 2), largest)
+        spaced += (largest - spaced) * tl.load(size_rules + 2 * index - 1)
+        word = tl.maximum(tl.exp2(spaced), _SMALLEST_GAIN).to(tl.int32, bitcast=True)
+        size = ((word + _GAIN_UNIT // 2) & -_GAIN_UNIT).to(tl.float32, bitcast=True)
+        store_scales(message, index, size + overflow, None)
+        is_above = lengths > (previous + size) / 2
+        gains = tl.where(is_above, size, gains)
+        indices = tl.where(is_above, index, indices)
+        previous = size
+    return gains, indices
+
+
+@triton.jit
+def _load_values(
+    scratch: tl.tensor, layout: tl.tuple, left: tl.tensor, SIDE: tl.constexpr, BLOCK: tl.constexpr
+) -> tl.tuple:
+    """Return a block of the directions' values divided by their gains, and which columns are sent."""
+    _, _, width, _, directions = layout
+    gains = _load_block((scratch + width, 0, 1, 1, width), left, 1, BLOCK)
+    values = _load_block((scratch + 2 * width, width, 1, directions, width), left, SIDE, BLOCK)
+    return values * tl.where(gains > 0, 1 / gains, 0.0), gains > 0
+
+
+@triton.jit(do_not_specialize=["values", "residual", "norms", "is_alone", *_SIZES])
+def encode_tiles(
+    values: tl.tensor,
+    table: tl.tensor,
+    addresses: tl.tensor,
+    has_table: tl.tensor,
+    first_planes: tl.tensor,
+    message_bytes: tl.tensor,
+    rank: tl.tensor,
+    width: tl.tensor,
+    is_tall: tl.tensor,
+    gain_sizes: tl.tensor,
+    directions: tl.tensor,
+    residual: tl.tensor,
+    norms: tl.tensor,
+    message: tl.tensor,
+    scratch: tl.tensor,
+    start: tl.tensor,
+    spacings: tl.tensor,
+    size_rules: tl.tensor,
+    is_alone: tl.tensor,
+    SIDE: tl.constexpr,
+    BLOCK: tl.constexpr,
+) -> None:
+    """Write a tile's message, residual and norm. The grid is ``(tiles,)``.
+
+    Args:
+        scratch: ``[tiles, 2 + directions, width]``, for the columns' lengths, gains and values.
+        is_alone: whether the residual is sent without a gradient.
+    """
+    tile = tl.program_id(0).to(tl.int64)
+    message += tile * message_bytes
+    scratch += tile * (2 + directions) * width
+    exponents = message + 2 * gain_sizes
+    planes = exponents + rank * (1 + directions)
+    layout = first_planes, rank, width, gain_sizes, directions
+    rows = tl.arange(0, SIDE)[:, None]
+    gradient = _locate(values, table, addresses, has_table, tl.where(is_alone != 0, 0, rank), width, is_tall)
+    error = _locate(residual, table, addresses, 0, rank, width, is_tall)
+
+    # Decide whether the residual counts, as low_bit.add_gradients_to_residual does.
+    gradient_squares = tl.zeros((SIDE, BLOCK), tl.float32)
+    error_squares = tl.zeros((SIDE, BLOCK), tl.float32)
+    for left in range(0, width, BLOCK):
+        block = _load_block(gradient, left, SIDE, BLOCK)
+        gradient_squares += block * block
+        block = _load_block(error, left, SIDE, BLOCK)
+        error_squares += block * block
+    norm = tl.sqrt(tl.sum(gradient_squares))
+    left_over = tl.sqrt(tl.sum(error_squares))
+    previous_norm = tl.load(norms + tile, is_alone == 0, other=0.0)
+    is_used = (norm != 0) | (is_alone != 0)
+    norm = tl.where(is_used, norm, previous_norm)
+    keeps = (norm >= tl.minimum(previous_norm / _SPIKE, left_over / _HARMLESS)).to(tl.float32)
+
+    # TF32 suffices for the Gram matrix and the values, since the residual keeps whatever they miss.
+    gram = tl.zeros((SIDE, SIDE), tl.float32)
+    for left in range(0, width, BLOCK):
+        block = _load_block(gradient, left, SIDE, BLOCK) + keeps * _load_block(error, left, SIDE, BLOCK)
+        block *= tl.sqrt(tl.rsqrt(tl.maximum(tl.sum(block * block, 0), _SMALLEST_SQUARE)))[None, :]
+        gram = tl.dot(block, tl.trans(block), gram)
+    analysis, synthesis = _find_directions(gram, start, rank, directions)
+    analysis = tl.where(is_used, analysis, 0.0)
+
+    for left in range(0, width, BLOCK):
+        block = _load_block(gradient, left, SIDE, BLOCK) + keeps * _load_block(error, left, SIDE, BLOCK)
+        block = tl.dot(analysis, block)
+        columns = left + tl.arange(0, BLOCK)
+        tl.store(scratch + columns, tl.sqrt(tl.sum(block * block, 0)), columns < width)
+        pointers, is_inside = _find_block((scratch + 2 * width, width, 1, directions, width), left, SIDE, BLOCK)
+        tl.store(pointers, block, is_inside)
+    tl.debug_barrier()
+    tl.store(norms + tile, norm)  # only now have all threads read it
+
+    lines = tl.arange(0, _LONGEST_TILE)[None, :]
+    lengths = tl.load(scratch + lines, lines < width, other=0.0)
+    gains, indices = _choose_gains(lengths, lines < width, norm + left_over, message, size_rules, gain_sizes)
+    tl.store(scratch + width + lines, gains, lines < width)
+    first, bits = _find_planes(first_planes, 1, 1)
+    _store_digits(planes, first, bits, 0, width, indices)
+    sent_columns = tl.maximum(tl.sum((indices > 0).to(tl.float32)), 1.0)
+    tl.debug_barrier()
+
+    squares = tl.zeros((SIDE, BLOCK), tl.float32)
+    for left in range(0, width, BLOCK):
+        block, _ = _load_values(scratch, layout, left, SIDE, BLOCK)
+        squares += block * block
+    spacing = tl.load(spacings + rows, rows < directions, other=0.0)
+    spacing *= tl.sqrt(tl.sum(squares, 1)[:, None] / sent_columns)
+    spacing = tl.maximum(spacing, _SMALLEST_UNIT)
+
+    # Round the values, and fit each direction's step by least squares.
+    first, bits = _find_planes(first_planes + 1, directions, SIDE)
+    top = ((1 << bits) - 1).to(tl.float32)
+    products = tl.zeros((SIDE, BLOCK), tl.float32)
+    energies = tl.zeros((SIDE, BLOCK), tl.float32)
+    for left in range(0, width, BLOCK):
+        block, is_sent = _load_values(scratch, layout, left, SIDE, BLOCK)
+        digits = tl.minimum(tl.maximum(tl.floor(block * (1 / spacing) + (top + 1) / 2), 0.0), top)
+        _store_digits(planes, first, bits, left, width, digits.to(tl.int32))
+        levels = tl.where(is_sent, 2 * digits - top, 0.0)
+        products += block * levels
+        energies += levels * levels
+    synthesis *= (tl.sum(products, 1) / tl.maximum(tl.sum(energies, 1), 1.0))[:, None]
+
+    places = tl.arange(0, SIDE)[None, :]
+    largest = tl.max(tl.abs(synthesis), 0)[None, :]
+    units = floor_power_of_two(tl.maximum(largest * (2 / _LARGEST_FACTOR), _SMALLEST_UNIT))
+    store_powers(exponents + places, units, places < rank)
+    integers = tl.floor(synthesis / units + 0.5).to(tl.int32).to(tl.uint8)
+    tl.store(exponents + (1 + rows) * rank + places, integers, (rows < directions) & (places < rank))
+    padding = 2 * gain_sizes + rank * (1 + directions) + tl.load(first_planes + 1 + directions) * (width // 8)
+    tl.store(message + padding, 0, padding < message_bytes)
+    tl.debug_barrier()
+
+    for left in range(0, width, BLOCK):
+        block = _load_block(gradient, left, SIDE, BLOCK) + keeps * _load_block(error, left, SIDE, BLOCK)
+        errors, has_error = _find_block(error, left, SIDE, BLOCK)
+        tl.store(errors, round_to_bf16(block - _decode_block(message, layout, left, SIDE, BLOCK)), has_error)
+
+
+@triton.jit(do_not_specialize=["values", "first", "second", "third", "fourth", "count", "senders", *_SIZES])
+def decode_blocks(
+    values: tl.tensor,
+    table: tl.tensor,
+    addresses: tl.tensor,
+    has_table: tl.tensor,
+    first_planes: tl.tensor,
+    message_bytes: tl.tensor,
+    rank: tl.tensor,
+    width: tl.tensor,
+    is_tall: tl.tensor,
+    gain_sizes: tl.tensor,
+    directions: tl.tensor,
+    first: tl.tensor,
+    second: tl.tensor,
+    third: tl.tensor,
+    fourth: tl.tensor,
+    count: tl.tensor,
+    senders: tl.tensor,
+    spike: tl.tensor,
+    weight: tl.tensor,
+    factor: tl.tensor,
+    SIDE: tl.constexpr,
+    BLOCK: tl.constexpr,
+) -> None:
+    """Write ``factor`` times the sum of ``count`` messages, each decoded with ``weight``.
+
+    Those after the first ``senders`` hold residuals; see ``narrow.WithResiduals``. The grid is
+    ``(tiles, blocks)``.
+    """
+    offset = tl.program_id(0).to(tl.int64) * message_bytes
+    left = tl.program_id(1) * BLOCK
+    layout = first_planes, rank, width, gain_sizes, directions
+    total = tl.zeros((SIDE, BLOCK), tl.float32)
+    for k in range(0, count, 1):
+        message = tl.where(k < 2, tl.where(k == 0, first, second), tl.where(k == 2, third, fourth)) + offset
+        late = tl.where(k % senders == 0, first, second) + offset
+        limit = spike * load_scales(late, gain_sizes - 1, k >= senders)
+        is_spike = (k >= senders) & (load_scales(message, gain_sizes - 1, k >= senders) > limit)
+        total += tl.where(is_spike, 0.0, _decode_block(message, layout, left, SIDE, BLOCK))
+    view = _locate(values, table, addresses, has_table, rank, width, is_tall)
+    pointers, is_inside = _find_block(view, left, SIDE, BLOCK)
+    tl.store(pointers, total * weight * factor, is_inside)
