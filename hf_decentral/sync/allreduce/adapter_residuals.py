@@ -55,7 +55,11 @@ def exchange_residuals(
 
 
 def _encode(
-    quantizer: NarrowQuantizer, residuals: Sequence[Residual], counts: list[int], shards: slice, received: Tensor | None = None
+    quantizer: NarrowQuantizer,
+    residuals: Sequence[Residual],
+    counts: list[int],
+    shards: slice,
+    received: Tensor | None = None,
 ) -> Tensor:
     """Return the message for some shards of the residuals, plus the other hosts' ``received`` messages.
 

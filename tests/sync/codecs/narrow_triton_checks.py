@@ -1,6 +1,7 @@
 """Checks of the kernels of an adapter's format, which test_narrow_triton.py runs in a process of their own."""
 
 import math
+from collections import Counter
 from contextlib import contextmanager, suppress
 from itertools import product
 from unittest.mock import patch
@@ -10,24 +11,22 @@ import torch
 
 from benchmarks.simulated_all_reduce import simulate_collectives
 from hf_decentral.sync.allreduce import reduction
-from hf_decentral.sync.allreduce.small_models import ChunkOptions
 from hf_decentral.sync.codecs.gradients import fused
 from hf_decentral.sync.codecs.gradients.formats import build_format
 from hf_decentral.sync.codecs.gradients.narrow import WithResiduals
 from hf_decentral.sync.codecs.gradients.narrow_format import NarrowFormat
 from hf_decentral.sync.codecs.gradients.narrow_kernels import FusedNarrowQuantizer
-from hf_decentral.sync.codecs.gradients.tile_table import TileTable
 from hf_decentral.sync.transport.collectives import WorkerPosition
 from hf_decentral.utils import kernel_check
 from tests.sync.codecs.triton_checks import have_equal_bits
 from tests.sync.codecs.triton_tools import check_assembly, count_work, only_compile
 
 CPU = torch.device("cpu")
-# A chunk with a matrix and its transpose, a tall one, and one that falls back to int4.
+# A chunk with a matrix and its transpose, one with a tall matrix, and one with a vector.
 SHAPES = {
-    "q.lora_A.w": (12, 203),
-    "q.lora_B.w": (203, 12),
-    "k.lora_B.w": (150, 9),
+    "q.lora_A.w": (12, 123),
+    "q.lora_B.w": (123, 12),
+    "k.lora_B.w": (115, 9),
     "bias": (9,),
 }
 LLAMA_MAPS = [(2048, 2048), (2048, 512), (2048, 512), (2048, 2048), (2048, 8192), (2048, 8192), (8192, 2048)]
@@ -73,8 +72,7 @@ class Sender:
 
 def build_senders(widths, is_tall, like):
     fmt = NarrowFormat(1, widths, is_tall)
-    ours = fused.fuse(fmt, *(like.mT if is_tall else like).shape[1:], CPU)
-    assert ours, fused.failures
+    ours = FusedNarrowQuantizer(fmt, *(like.mT if is_tall else like).shape[1:], CPU)
     return Sender(ours, fmt, like), Sender(ours.twin, fmt, like)
 
 
@@ -101,8 +99,7 @@ def check_tiles(widths, is_tall, rank, columns):
     alone = ours.quantizer.encode_residual(ours.residual)
     assert torch.equal(ours.residual, (before - twin.quantizer.decode(alone)).bfloat16())
     twin.quantizer.encode_residual(before)
-    print(ours.residual.float().norm(dim=(1, 2)), before.norm(dim=(1, 2)))
-    assert (ours.residual.float().norm(dim=(1, 2)) < 1.2 * before.norm(dim=(1, 2))).all()
+    assert (ours.residual.float().norm(dim=(1, 2)) < 1.05 * before.norm(dim=(1, 2))).all()
 
     lists = [[message], [message, expected], [alone, early, message], WithResiduals([message, early], 16)]
     lists.append(WithResiduals([message, early.flip(0), early, alone], 16))
@@ -119,20 +116,19 @@ def check_overflows():
         assert ours.quantizer.decode(message).isfinite().flatten(1).all(1).tolist() == [True] + [False] * 4
 
 
-def check_ill_conditioned_tiles(widths):
+def check_ill_conditioned_tiles(widths, steps):
     """The tiles have a rank of 1, 3 or 16, rows and columns of very different sizes, and extreme norms."""
     bases = torch.linalg.qr(torch.randn(4, 16, 16))[0] / torch.arange(1, 17) ** 2
     bases[0, :, 1:], bases[1, :, 3:] = 0, 0
     rows = torch.logspace(-2, 2, 16)[:, None] * torch.tensor([1, 1, 1e-9, 1e8]).view(4, 1, 1)
-    scales = rows * torch.randn(256).mul(2).exp2()
+    scales = rows * torch.randn(128).mul(2).exp2()
     senders = build_senders(widths, False, scales)
     errors = torch.zeros(2, 4)
-    for _ in range(6):
-        tiles = bases @ torch.randn(4, 16, 256) * scales
+    for _ in range(steps):
+        tiles = bases @ torch.randn(4, 16, 128) * scales
         for send, error in zip(senders, errors, strict=True):
             send(tiles)
             error += (send.residual / scales).norm(dim=(1, 2))
-    print(errors[0]/errors[1])
     assert (errors[0] < 1.1 * errors[1]).all(), errors
 
 
@@ -141,17 +137,23 @@ def check_quantizers():
     kernel_check.TRITON_DEVICE_TYPES = ("cpu",)
     assert fused.fuse(NarrowFormat(1), 16, 8192, CPU) is None and not fused.failures
     with cut_factors_to_tf32():
-        check_tiles((3, 4, 3, 2, 1), False, 16, 264)
-        check_tiles((3, 3, 2, 2, 1, 1), True, 13, 72)
+        assert fused.fuse(NarrowFormat(1), 8, 64, CPU), fused.failures
+        check_tiles((3, 4, 3, 2, 1), True, 13, 136)
+        check_overflows()
+        check_ill_conditioned_tiles((3, 3, 2, 1, 1), steps=2)
+
+
+def check_further_quantizers():
+    torch.manual_seed(0)
+    with cut_factors_to_tf32():
+        check_tiles((3, 3, 2, 2, 1, 1), False, 16, 264)
         check_tiles((2, 1, 1), False, 1, 136)
         check_tiles((3, 4, 4, 3, 3, *[2] * 6, *[1] * 9), True, 43, 88)
-        check_overflows()
-        check_ill_conditioned_tiles((3, 3, 2, 1, 1))
-        check_ill_conditioned_tiles((3, 4, 4, 3, 3, 3, *[2] * 6, *[1] * 5))
+        check_ill_conditioned_tiles((3, 4, 4, 3, 3, 3, *[2] * 6, *[1] * 5), steps=6)
 
 
 def build_reducer(position, has_triton, shapes=SHAPES, code="subbit"):
-    """Return a reducer with the chunks of a GPU. The check of its kernels is left out for speed."""
+    """Return a reducer whose kernels are not checked at the start, which is slow in the interpreter."""
     reduction._get_quantizer.cache_clear()
     with (
         patch.object(kernel_check, "TRITON_DEVICE_TYPES", ("cpu",) if has_triton else ()),
@@ -167,6 +169,7 @@ def check_workers(hosts, inside, dtype, is_idle, step=1):
     places = product(range(hosts), range(inside))
     positions = [WorkerPosition(host, hosts, local=local, workers_per_host=inside) for host, local in places]
     reducers = [build_reducer(own, own is not positions[-1]) for own in positions]
+    early = reducers[0].list_residual_chunks() if is_idle else []
     missing = dict.fromkeys(SHAPES, 0.0)
     for _ in range(2):
         buffers = {
@@ -176,7 +179,7 @@ def check_workers(hosts, inside, dtype, is_idle, step=1):
         edges = {name: x[:, [0, -1]].clone() for name, x in buffers.items()}
         views = {name: x[:, 1:-1:step] for name, x in buffers.items()}
         missing = {name: missing[name] + x.double().sum(0) for name, x in views.items()}
-        for chunk in reducers[0].list_residual_chunks() if is_idle else ():
+        for chunk in early:
             simulate_collectives([reducer.iter_residual_collectives(chunk) for reducer in reducers], inside)
         for chunk in reducers[0].chunks:
             generators = [
@@ -205,21 +208,27 @@ def check_workers(hosts, inside, dtype, is_idle, step=1):
 
 def check_reducers():
     torch.manual_seed(0)
-    chunks = [chunk for chunk in build_reducer(WorkerPosition(0, 2), True).chunks if chunk.format]
-    assert [(chunk.transposes_tall, chunk.format.is_tall) for chunk in chunks] == [(True, False), (False, True)]
-    check_workers(2, 1, torch.float32, is_idle=False)
-    check_workers(2, 1, torch.float16, is_idle=True)
-    check_workers(2, 1, torch.float32, is_idle=True, step=2)
+    wide, tall, _ = build_reducer(WorkerPosition(0, 2), True).chunks
+    assert wide.transposes_tall and tall.format.is_tall
+    check_workers(2, 1, torch.bfloat16, is_idle=False)
+    check_workers(2, 1, torch.float32, is_idle=True)
+
+
+def check_further_reducers():
+    torch.manual_seed(0)
+    check_workers(2, 1, torch.float16, is_idle=True, step=2)
     check_workers(3, 1, torch.bfloat16, is_idle=False)
     check_workers(3, 1, torch.float32, is_idle=True)
     check_workers(2, 2, torch.float32, is_idle=True)
+    check_workers(3, 2, torch.float32, is_idle=True)
 
 
-def build_llama_reducer():
-    with patch.object(reduction.tiling, "LARGEST_ON_CPU", 1 << 25):
-        reducer = build_reducer(WorkerPosition(0, 2), True, LLAMA_LORA)
-    on_gpu = reduction.QuantizedReducer(LLAMA_LORA, build_format("subbit"), reducer._position, torch.device("meta"))
-    assert reducer.chunks == on_gpu.chunks
+def build_llama_reducer(code):
+    """Return a reducer with the chunks that a GPU has, and its gradients."""
+    position = WorkerPosition(0, 2)
+    on_gpu = reduction.QuantizedReducer(LLAMA_LORA, build_format(code), position, torch.device("meta"))
+    with patch.object(reduction.QuantizedReducer, "plan_chunks", return_value=on_gpu.chunks):
+        reducer = build_reducer(position, True, LLAMA_LORA, code)
     return reducer, {name: torch.zeros(size) for name, size in reducer.sizes.items()}
 
 
@@ -235,38 +244,49 @@ def take_step(reducer, gradients, is_idle):
 
 
 def count_a_steps_launches():
-    reducer, gradients = build_llama_reducer()
-    assert len(gradients) == 224
-    for is_idle in (False, True):
-        with count_work(executes=False):
-            take_step(reducer, gradients, is_idle)
+    """A LoRA of a 1.2B Llama has 11 chunks. Their residuals are joined into 5 messages, 4 of them by copies."""
+    assert len(LLAMA_LORA) == 224
+    for code in ("int2", "int1", "subbit", "subbit-idle"):
+        is_idle = code.endswith("-idle")
+        reducer, gradients = build_llama_reducer(code)
         with count_work(executes=False) as work:
             take_step(reducer, gradients, is_idle)
-        print(len(reducer.chunks), len(reducer.list_residual_chunks()), work.kernels, work.operations)
+        messages = 16 if is_idle else 11
+        expected = Counter(encode_tiles=messages, decode_blocks=11, sum=messages, add_=messages)
+        if is_idle:
+            expected.update(cat=4, split_with_sizes_copy=4)
+        assert work.kernels + work.operations == expected, (code, work.kernels, work.operations)
 
 
-def compile_for_gpus():
-    import time
-    reducer, gradients = build_llama_reducer()
-    t=time.process_time(), time.time()
+def compile_for_a_llama():
+    """Each kernel is compiled once: for all shapes, for located and packed tiles, and for residuals alone."""
+    reducer, gradients = build_llama_reducer("subbit")
     with only_compile(90) as compiled:
         take_step(reducer, gradients, is_idle=True)
         for chunk, quantizer in reducer._quantizers.items():
             residual = torch.zeros(chunk.shape, dtype=fused.RESIDUAL_DTYPE)
-            quantizer.decode(quantizer.encode(residual.float(), residual, **chunk.format.make_state(residual)))
-    print(time.process_time()-t[0], time.time()-t[1])
-    kernels = set(compiled)
-    assert sorted(kernel.name for kernel in kernels) == ["decode_blocks", "encode_tiles"]
-    for capability, dtype, rank in [(80, torch.bfloat16, 16), (80, torch.float32, 64), (90, torch.float16, 24), (90, torch.float32, 64)]:
-        shapes = {"q.lora_A.w": (rank, 512), "q.lora_B.w": (512, rank)}
-        reducer = build_reducer(WorkerPosition(0, 2), True, shapes)
-        t=time.time()
-        with only_compile(capability) as compiled:
-            take_step(reducer, {name: torch.zeros(rank * 512, dtype=dtype) for name in shapes}, is_idle=False)
-        print(time.time()-t)
-        kernels.update(compiled)
-        if dtype == torch.bfloat16:  # which the interpreter would truncate
-            assert "cvt.rn.bf16" in compiled[-1].asm["ptx"]
-    for kernel in kernels:
-        try: check_assembly(kernel, has_wide_accesses=False)
-        except AssertionError as e: print(kernel.metadata.target, kernel.src.constants, e)
+            message = quantizer.encode(residual.float(), residual, **chunk.format.make_state(residual))
+            quantizer.decode(message[1:])
+    assert sorted(kernel.name for kernel in set(compiled)) == ["decode_blocks", "encode_tiles"]
+    for kernel in set(compiled):
+        check_assembly(kernel, has_wide_accesses=False)
+
+
+def compile_for(capability, dtype, rank):
+    shapes = {"q.lora_A.w": (rank, 512), "q.lora_B.w": (512, rank)}
+    reducer = build_reducer(WorkerPosition(0, 2), True, shapes)
+    with only_compile(capability) as compiled:
+        take_step(reducer, {name: torch.zeros(rank * 512, dtype=dtype) for name in shapes}, is_idle=False)
+    for kernel in compiled:
+        check_assembly(kernel, has_wide_accesses=False)
+    if dtype == torch.bfloat16:  # which the interpreter would truncate
+        assert "cvt.rn.bf16" in compiled[-1].asm["ptx"]
+
+
+def compile_the_largest_rank():
+    compile_for(80, torch.bfloat16, 64)
+
+
+def compile_further_ranks():
+    for capability, dtype, rank in product((80, 90), (torch.float32, torch.bfloat16), (8, 24, 64)):
+        compile_for(capability, dtype, rank)

@@ -62,7 +62,6 @@ class WithResiduals(list[Tensor]):
 
     def __init__(self, messages: Sequence[Tensor], spike: float) -> None:
         super().__init__(messages)
-        self.senders = len(messages) // 2
         self.spike = spike
 
 

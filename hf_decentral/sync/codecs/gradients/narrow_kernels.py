@@ -45,7 +45,18 @@ _SMALLEST_UNIT = tl.constexpr(narrow.SMALLEST_UNIT)
 _LONGEST_TILE = tl.constexpr(LONGEST_TILE)
 _LOW_BITS = tl.constexpr(0x01010101)  # the lowest bit of each byte of an int32
 _BLOCK_ELEMENTS = 1 << 11
-_SIZES = ["message_bytes", "rank", "width", "is_tall", "has_table", "gain_sizes", "directions"]
+# A decoded product is exact, so a fused multiply-add gives the twin's bits.
+_COMPILER_OPTIONS = {"num_warps": 8, "num_stages": 1, "enable_fp_fusion": True}
+_UNSPECIALIZED = [
+    "values",
+    "message_bytes",
+    "rank",
+    "width",
+    "is_tall",
+    "has_table",
+    "gain_sizes",
+    "directions",
+]
 
 
 class FusedNarrowQuantizer(FusedQuantizer):
@@ -61,7 +72,7 @@ class FusedNarrowQuantizer(FusedQuantizer):
         self._layout = first_planes, self._message_bytes, *tile, 2 ** fmt.widths[0], self._directions
         self._no_table = first_planes.new_empty(1, dtype=torch.int64)
         side = max(SMALLEST_DOT.value, triton.next_power_of_2(rank))
-        self._options = {"SIDE": side, "BLOCK": _BLOCK_ELEMENTS // side, "num_warps": 8, "num_stages": 1}
+        self._options = {"SIDE": side, "BLOCK": _BLOCK_ELEMENTS // side, **_COMPILER_OPTIONS}
 
     @staticmethod
     def fits(height: int, width: int) -> bool:
@@ -80,14 +91,18 @@ class FusedNarrowQuantizer(FusedQuantizer):
     def decode_into(self, target: Tiles, messages: Sequence[Tensor], weight: float, factor: float) -> None:
         """Write ``factor`` times the sum of one to four messages, each decoded with ``weight``."""
         count = len(messages)
-        rule = (messages.senders, messages.spike) if isinstance(messages, narrow.WithResiduals) else (count, 1)
+        senders = count
+        spike = 0.0
+        if isinstance(messages, narrow.WithResiduals):
+            senders = count // 2
+            spike = messages.spike
         received = [message.contiguous() for message in messages]
-        received += received[:1] * (4 - count)
+        received += received[:1] * (4 - count)  # the kernel has four pointers
         grid = len(received[0]), math.ceil(self._columns / self._options["BLOCK"])
-        factors = float(rule[1]), float(weight), float(factor)
+        factors = float(spike), float(weight), float(factor)
         with torch.cuda.device_of(received[0]):  # type: ignore[no-untyped-call]
             decode_blocks[grid](
-                *self._list_arguments(target), *received, count, rule[0], *factors, **self._options
+                *self._list_arguments(target), *received, count, senders, *factors, **self._options
             )
         torch.autograd.graph.increment_version(target.tensors)  # as torch's own copy would
 
@@ -222,6 +237,8 @@ def _find_directions(gram: tl.tensor, start: tl.tensor, rank: tl.tensor, directi
     exact_scales = tl.sqrt(tl.sum(tl.where(rows == columns, gram, 0.0), 0))
     scales = tl.maximum(exact_scales, _SMALLEST_ROW)
     gram = gram / (scales[:, None] * scales[None, :]) + tl.where(rows == columns, _RIDGE * rank, 0.0)
+    # TF32 alone would lose as much as the ridge adds, so the bits that it cuts get a product of their own.
+    leading = (gram.to(tl.int32, bitcast=True) & -(1 << 13)).to(tl.float32, bitcast=True)
     directions = tl.minimum(directions, rank)
     basis = tl.load(start + rows * rank + columns, (rows < directions) & (columns < rank), other=0.0)
     product = basis
@@ -232,7 +249,7 @@ def _find_directions(gram: tl.tensor, start: tl.tensor, rank: tl.tensor, directi
             row *= tl.rsqrt(tl.maximum(tl.sum(row * row), _SMALLEST_SQUARE))
             overlaps = tl.where(rows > k, tl.sum(basis * row, 1)[:, None], 0.0)
             basis = tl.where(rows == k, row, basis - overlaps * row)
-        product = tl.dot(basis, gram, input_precision="ieee")
+        product = tl.dot(basis, leading, tl.dot(basis, gram - leading))
     strengths = tl.sqrt(tl.sqrt(tl.maximum(tl.sum(product * basis, 1), _RIDGE)))[:, None]
     return basis / scales[None, :] / strengths, basis * exact_scales[None, :] * strengths
 
@@ -280,10 +297,10 @@ def _load_values(
     _, _, width, _, directions = layout
     gains = _load_block((scratch + width, 0, 1, 1, width), left, 1, BLOCK)
     values = _load_block((scratch + 2 * width, width, 1, directions, width), left, SIDE, BLOCK)
-    return values * tl.where(gains > 0, 1 / gains, 0.0), gains > 0
+    return values * tl.where(gains > 0, 1 / tl.maximum(gains, _SMALLEST_GAIN), 0.0), gains > 0
 
 
-@triton.jit(do_not_specialize=["values", "residual", "norms", "is_alone", *_SIZES])
+@triton.jit(do_not_specialize=[*_UNSPECIALIZED, "residual", "norms", "is_alone"])
 def encode_tiles(
     values: tl.tensor,
     table: tl.tensor,
@@ -320,7 +337,8 @@ def encode_tiles(
     planes = exponents + rank * (1 + directions)
     layout = first_planes, rank, width, gain_sizes, directions
     rows = tl.arange(0, SIDE)[:, None]
-    gradient = _locate(values, table, addresses, has_table, tl.where(is_alone != 0, 0, rank), width, is_tall)
+    gradient_rows = tl.where(is_alone != 0, 0, rank)
+    gradient = _locate(values, table, addresses, has_table, gradient_rows, width, is_tall)
     error = _locate(residual, table, addresses, 0, rank, width, is_tall)
 
     # Decide whether the residual counts, as low_bit.add_gradients_to_residual does.
@@ -352,7 +370,9 @@ def encode_tiles(
         block = tl.dot(analysis, block)
         columns = left + tl.arange(0, BLOCK)
         tl.store(scratch + columns, tl.sqrt(tl.sum(block * block, 0)), columns < width)
-        pointers, is_inside = _find_block((scratch + 2 * width, width, 1, directions, width), left, SIDE, BLOCK)
+        pointers, is_inside = _find_block(
+            (scratch + 2 * width, width, 1, directions, width), left, SIDE, BLOCK
+        )
         tl.store(pointers, block, is_inside)
     tl.debug_barrier()
     tl.store(norms + tile, norm)  # only now have all threads read it
@@ -404,7 +424,7 @@ def encode_tiles(
         tl.store(errors, round_to_bf16(block - _decode_block(message, layout, left, SIDE, BLOCK)), has_error)
 
 
-@triton.jit(do_not_specialize=["values", "first", "second", "third", "fourth", "count", "senders", *_SIZES])
+@triton.jit(do_not_specialize=[*_UNSPECIALIZED, "first", "second", "third", "fourth", "count", "senders"])
 def decode_blocks(
     values: tl.tensor,
     table: tl.tensor,
