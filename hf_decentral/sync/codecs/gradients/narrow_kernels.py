@@ -80,7 +80,7 @@ class FusedNarrowQuantizer(FusedQuantizer):
         return min(height, width) <= WIDE and max(height, width) <= LONGEST_TILE
 
     def encode(self, tiles: Tensor | Tiles, residual: Tensor, norms: Tensor) -> Tensor:
-        """Return the message for ``tiles + residual``, leave the rest in ``residual``, and update ``norms``."""
+        """Return the message for ``tiles + residual``, and update ``residual`` and ``norms``."""
         return self._encode(Tiles.of(tiles), residual, norms, is_alone=False)
 
     def encode_residual(self, residual: Tensor) -> Tensor:
