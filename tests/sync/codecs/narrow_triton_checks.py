@@ -15,6 +15,7 @@ from hf_decentral.sync.codecs.gradients.formats import build_format
 from hf_decentral.sync.codecs.gradients.narrow import WithResiduals
 from hf_decentral.sync.codecs.gradients.narrow_format import NarrowFormat
 from hf_decentral.sync.codecs.gradients.narrow_kernels import FusedNarrowQuantizer
+from hf_decentral.sync.codecs.gradients.tile_table import Tiles
 from hf_decentral.sync.transport.collectives import WorkerPosition
 from hf_decentral.utils import kernel_check
 from tests.sync.codecs.triton_checks import have_equal_bits
@@ -113,6 +114,10 @@ def check_overflows():
     for message in (ours(tiles), ours.quantizer.encode_residual(ours.residual)):
         assert ours.quantizer.view_scales(message).isfinite().all(1).tolist() == [True] + [False] * 4
         assert ours.quantizer.decode(message).isfinite().flatten(1).all(1).tolist() == [True] + [False] * 4
+    checksums = torch.zeros(2, 1)
+    for checksum, second in zip(checksums, message[:2, None], strict=True):
+        ours.quantizer.decode_into(Tiles([tiles[:1]]), [message[:1], second], 0.5, 1.0, checksum)
+    assert checksums[0] == 0 and checksums[1].isnan()
 
 
 def check_ill_conditioned_tiles(widths, steps):
@@ -252,9 +257,9 @@ def count_a_steps_launches():
             take_step(reducer, gradients, is_idle)
         messages = 16 if is_idle else 11
         joining_copies = 8 if is_idle else 0
-        checksums = 2 * messages
+        checksums = 2 * (messages - 11)
         assert (work.kernels["encode_tiles"], work.kernels["decode_blocks"]) == (messages, 11), work.kernels
-        assert work.launches <= messages + 11 + joining_copies + checksums, (code, work.operations)
+        assert work.launches == messages + 11 + joining_copies + checksums, (code, work.operations)
 
 
 def compile_for_a_llama():

@@ -21,6 +21,7 @@ from hf_decentral.sync.codecs.gradients.adapters import WIDE
 from hf_decentral.sync.codecs.gradients.fused import FusedQuantizer
 from hf_decentral.sync.codecs.gradients.kernel_parts import (
     SMALLEST_DOT,
+    flag_overflow,
     floor_power_of_two,
     load_powers,
     load_scales,
@@ -31,8 +32,8 @@ from hf_decentral.sync.codecs.gradients.kernel_parts import (
 from hf_decentral.sync.codecs.gradients.narrow_format import LONGEST_TILE, NarrowFormat
 from hf_decentral.sync.codecs.gradients.tile_table import Tiles
 
-_SPIKE = tl.constexpr(low_bit._SPIKE)
-_HARMLESS = tl.constexpr(low_bit._HARMLESS)
+_SPIKE = tl.constexpr(low_bit.SPIKE)
+_HARMLESS = tl.constexpr(low_bit.HARMLESS)
 _OCTAVES = tl.constexpr(narrow.OCTAVES)
 _GAIN_UNIT = tl.constexpr(1 << narrow.GAIN_MANTISSA)
 _MULTIPLICATIONS = tl.constexpr(2 * narrow.ITERATIONS)
@@ -88,7 +89,9 @@ class FusedNarrowQuantizer(FusedQuantizer):
         unused = residual.new_empty(len(residual), dtype=torch.float32)
         return self._encode(Tiles([unused]), residual, unused, is_alone=True)
 
-    def decode_into(self, target: Tiles, messages: Sequence[Tensor], weight: float, factor: float) -> None:
+    def decode_into(
+        self, target: Tiles, messages: Sequence[Tensor], weight: float, factor: float, checksum: Tensor
+    ) -> None:
         """Write ``factor`` times the sum of one to four messages, each decoded with ``weight``."""
         count = len(messages)
         senders = count
@@ -102,7 +105,7 @@ class FusedNarrowQuantizer(FusedQuantizer):
         factors = float(spike), float(weight), float(factor)
         with torch.cuda.device_of(received[0]):  # type: ignore[no-untyped-call]
             decode_blocks[grid](
-                *self._list_arguments(target), *received, count, senders, *factors, **self._options
+                *self._list_arguments(target), *received, count, senders, *factors, checksum, **self._options
             )
         torch.autograd.graph.increment_version(target.tensors)  # as torch's own copy would
 
@@ -424,7 +427,9 @@ def encode_tiles(
         tl.store(errors, round_to_bf16(block - _decode_block(message, layout, left, SIDE, BLOCK)), has_error)
 
 
-@triton.jit(do_not_specialize=[*_UNSPECIALIZED, "first", "second", "third", "fourth", "count", "senders"])
+@triton.jit(
+    do_not_specialize=[*_UNSPECIALIZED, "first", "second", "third", "fourth", "count", "senders", "checksum"]
+)
 def decode_blocks(
     values: tl.tensor,
     table: tl.tensor,
@@ -446,6 +451,7 @@ def decode_blocks(
     spike: tl.tensor,
     weight: tl.tensor,
     factor: tl.tensor,
+    checksum: tl.tensor,
     SIDE: tl.constexpr,
     BLOCK: tl.constexpr,
 ) -> None:
@@ -460,6 +466,8 @@ def decode_blocks(
     total = tl.zeros((SIDE, BLOCK), tl.float32)
     for k in range(0, count, 1):
         message = tl.where(k < 2, tl.where(k == 0, first, second), tl.where(k == 2, third, fourth)) + offset
+        sizes = tl.arange(0, 8)
+        flag_overflow(checksum, load_scales(message, sizes, sizes < gain_sizes))
         late = tl.where(k % senders == 0, first, second) + offset
         limit = spike * load_scales(late, gain_sizes - 1, k >= senders)
         is_spike = (k >= senders) & (load_scales(message, gain_sizes - 1, k >= senders) > limit)
