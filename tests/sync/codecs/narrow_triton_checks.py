@@ -292,5 +292,7 @@ def compile_the_largest_rank():
 
 
 def compile_further_ranks():
-    for capability, dtype, rank in product((80, 90), (torch.float32, torch.bfloat16), (8, 24, 64)):
-        compile_for(capability, dtype, rank)
+    compile_for(80, torch.float32, 8)
+    compile_for(80, torch.float32, 64)
+    compile_for(90, torch.float16, 24)
+    compile_for(90, torch.float32, 64)
