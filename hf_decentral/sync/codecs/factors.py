@@ -18,7 +18,7 @@ from torch.nn.functional import pad
 
 from hf_decentral.sync.codecs.gradients.low_bit import SMALLEST_ROW, orthonormalize, without_autocast
 
-_ITERATIONS = 2  # a third would capture 5 % more of a real difference
+ITERATIONS = 2  # a third would capture 5 % more of a real difference
 _SCALE_BYTES = torch.bfloat16.itemsize
 _DIGIT_BITS = 2
 _DIGITS_PER_BYTE = 4
@@ -27,7 +27,7 @@ _PADDED_DIGITS = 8  # so that the scale of the next matrix in a message is align
 # 1, 3/4, 1/2, 3/8 and so on. The last is zero, for rows such as those of tokens that no batch has used.
 _UNITS = [*((1.0, 0.75)[k % 2] / 2 ** (k // 2) for k in range(15)), 0.0]
 _RIDGE = 0.05  # rounding can make directions linearly dependent
-_TINY = 1e-30
+TINY = 1e-30
 
 
 def count_payload_bytes(rows: int, columns: int, rank: int) -> int:
@@ -55,9 +55,9 @@ def encode(matrices: Tensor, rank: int) -> Tensor:
         short, short_digits = _round_factor(_find_leading_directions(tall, rank))
         projected = short @ tall.mT
         gram = short @ short.mT
-        long, long_digits = _round_factor(_solve(gram, projected))
+        long, long_digits = _round_factor(solve(gram, projected))
         squared_norm = (long @ long.mT).mul_(gram).sum((1, 2))
-        scale = projected.mul_(long).sum((1, 2)).div_(squared_norm.clamp_(min=_TINY))  # by least squares
+        scale = projected.mul_(long).sum((1, 2)).div_(squared_norm.clamp_(min=TINY))  # by least squares
     # Some devices would flush the products of a smaller scale to zero, and others not.
     scale = torch.threshold(scale, SMALLEST_ROW, 0.0).bfloat16()
     digits = torch.cat([short_digits, long_digits] if is_wide else [long_digits, short_digits], 2).flatten(1)
@@ -80,20 +80,17 @@ def decode(payload: Tensor, rows: int, columns: int, rank: int, dtype: torch.dty
 def _find_leading_directions(matrices: Tensor, rank: int) -> Tensor:
     """Return orthonormal rows ``[N, rank, columns]`` whose span holds most of each matrix's rows."""
     norms = torch.linalg.vector_norm(matrices, dim=(1, 2), keepdim=True)
-    inverse_squares = norms.square_().clamp_(min=_TINY).reciprocal_()
-    columns = matrices.shape[2]
-    # Matrices of similar widths share their noise, or a model's would add up on a GPU.
-    noise = _draw_noise(1 << (columns - 1).bit_length(), matrices.device, matrices.dtype)
-    directions = noise[:rank, :columns]
-    for _ in range(_ITERATIONS):
+    inverse_squares = norms.square_().clamp_(min=TINY).reciprocal_()
+    directions = draw_noise(matrices.shape[2], matrices.device, matrices.dtype)[:rank]
+    for _ in range(ITERATIONS):
         directions = orthonormalize((directions @ matrices.mT).mul_(inverse_squares) @ matrices)
     return directions
 
 
-def _solve(gram: Tensor, projected: Tensor) -> Tensor:
+def solve(gram: Tensor, projected: Tensor) -> Tensor:
     """Return the least-squares coefficients of the rows with this Gram matrix, given the projections."""
     damped = gram.clone()
-    damped.diagonal(dim1=1, dim2=2).mul_(1 + _RIDGE).add_(_TINY)
+    damped.diagonal(dim1=1, dim2=2).mul_(1 + _RIDGE).add_(TINY)
     lower = torch.linalg.cholesky_ex(damped).L
     half = torch.linalg.solve_triangular(lower, projected, upper=False)
     coefficients: Tensor = torch.linalg.solve_triangular(lower.mT, half, upper=True)
@@ -106,14 +103,20 @@ def _round_factor(factor: Tensor) -> tuple[Tensor, Tensor]:
     Two further digits of each line give the place of its unit.
     """
     sizes = torch.linalg.vector_norm(factor, dim=1, keepdim=True)
-    largest = sizes.amax(2, keepdim=True).clamp_(min=_TINY)
+    largest = sizes.amax(2, keepdim=True).clamp_(min=TINY)
     places = sizes.div_(largest).log2_().mul_(-2).round_().nan_to_num_().clamp_(max=len(_UNITS) - 1)
     units = _list_units(factor.device, factor.dtype)[places.long()]
     # For a normal distribution, four levels are best one standard deviation apart.
-    spacing = (units * largest).div_(factor.shape[1] ** 0.5).clamp_(min=_TINY)
+    spacing = (units * largest).div_(factor.shape[1] ** 0.5).clamp_(min=TINY)
     digits = (factor / spacing).floor_().clamp_(-2, 1).add_(2)
     rounded = (2 * digits).sub_(3).mul_(units)
     return rounded, torch.cat([digits, places % 4, places // 4], 1)
+
+
+def draw_noise(columns: int, device: torch.device, dtype: torch.dtype) -> Tensor:
+    """Return the fixed start of the power iteration, with at least half as many rows as columns."""
+    # Matrices of similar widths share their noise, or a model's would add up on a GPU.
+    return _draw_noise(1 << (columns - 1).bit_length(), device, dtype)[:, :columns]
 
 
 @cache

@@ -8,4 +8,5 @@ The main modules::
     catch_up.py       brings a copy of the shared model close to the workers' mean, for a read
     shared_model.py   the model that all workers hold in common
     fragments.py      the fragments in flight
+    fused.py          encodes and applies a fragment in the Triton kernels of ``kernels.py``
 """

@@ -7,11 +7,15 @@ for those weights.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import cache
+from math import ceil
 
 import torch
 from torch import Tensor
 
+from hf_decentral.sync.gossip.stream import fused
 from hf_decentral.sync.replicas.parameters import to_local
+from hf_decentral.utils.kernel_check import passes_check
 
 # Of a larger matrix, a few whole rows and the start of every row are read. So a change to any row or column
 # is found, while one to a few scattered elements may not be.
@@ -32,7 +36,7 @@ class EditDetector:
 
     def __init__(self, params: Sequence[Tensor], device: torch.device, dtype: torch.dtype) -> None:
         self._params = params
-        self._dtype = dtype
+        self.dtype = dtype
         self._norms: Tensor | None = None
         self._is_edited = torch.zeros(len(params), dtype=torch.bool, device=device)
 
@@ -72,16 +76,49 @@ class EditDetector:
     def _compute_norms(self) -> Tensor:
         """Return two norms of each parameter, ``[parameters, 2]``."""
         weights = [to_local(p) for p in self._params]
-        small = [x for x in weights if not _is_sampled(x)]
-        small_norms = iter(torch._foreach_norm(small, 2, dtype=self._dtype) if small else ())
-        norms: list[Tensor] = []
-        for x in weights:
-            if _is_sampled(x):
-                samples = x[::_ROW_STRIDE], x[:, :_FIRST_COLUMNS]
-                norms += [torch.linalg.vector_norm(sample, dtype=self._dtype) for sample in samples]
-            else:
-                norms += [next(small_norms)] * 2
-        return torch.stack([norm.to(self._is_edited.device) for norm in norms]).view(-1, 2)
+        device = self._is_edited.device
+        if fused.can_read(weights, device) and all(_passes_check(device, x.dtype) for x in weights):
+            return _measure_in_triton(weights)
+        return _measure_in_torch(weights, device, self.dtype)
+
+
+def _measure_in_torch(weights: Sequence[Tensor], device: torch.device, dtype: torch.dtype) -> Tensor:
+    small = [x for x in weights if not _is_sampled(x)]
+    small_norms = iter(torch._foreach_norm(small, 2, dtype=dtype) if small else ())
+    norms: list[Tensor] = []
+    for x in weights:
+        if _is_sampled(x):
+            samples = x[::_ROW_STRIDE], x[:, :_FIRST_COLUMNS]
+            norms += [torch.linalg.vector_norm(sample, dtype=dtype) for sample in samples]
+        else:
+            norms += [next(small_norms)] * 2
+    return torch.stack([norm.to(device) for norm in norms]).view(-1, 2)
+
+
+def _measure_in_triton(weights: Sequence[Tensor]) -> Tensor:
+    from hf_decentral.sync.gossip.stream.kernels import measure_norms
+
+    samples = []
+    for x in weights:
+        if _is_sampled(x):
+            width = x.numel() // len(x)
+            first_columns = min(_FIRST_COLUMNS, x.shape[1]) * width // x.shape[1]
+            samples.append((x, ceil(len(x) / _ROW_STRIDE), width, _ROW_STRIDE * width))
+            samples.append((x, len(x), first_columns, width))
+        else:
+            samples += [(x, 1, x.numel(), 0)] * 2
+    return measure_norms(samples).view(-1, 2)
+
+
+@cache
+def _passes_check(device: torch.device, dtype: torch.dtype) -> bool:
+    def matches_twin() -> bool:
+        ramp = torch.linspace(0, 1, 2 * _MAX_WHOLE_ELEMENTS, dtype=torch.float32, device=device).to(dtype)
+        weights = [ramp.view(-1, 512), ramp[-99:]]
+        expected = _measure_in_torch(weights, device, torch.float32)
+        return torch.allclose(_measure_in_triton(weights), expected, rtol=_ROUNDING, atol=0)
+
+    return passes_check(matches_twin, device, fused.failures, fused.FALLBACK)
 
 
 def _is_sampled(weights: Tensor) -> bool:

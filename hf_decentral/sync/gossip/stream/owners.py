@@ -31,13 +31,13 @@ def encode_parts(model: SharedModel, parts: Sequence[Fragment], outer_lrs: Tenso
     Args:
         outer_lrs: for each parameter, the factor on this machine's difference in the mean.
     """
+    fragment = [chunk for part in parts for chunk in part]
+    payloads = model.encode(fragment).split_with_sizes(list(map(count_message_bytes, parts)), 1)
+    of_chunks = torch.stack([outer_lrs[chunk.parameter] for chunk in fragment]).to(_OUTER_LR_DTYPE)
+    headers = of_chunks.view(torch.uint8).split_with_sizes([len(x) * _OUTER_LR_DTYPE.itemsize for x in parts])
     blocks = []
-    for part in filter(None, parts):
-        payloads = model.encode(part)
-        header = (
-            torch.stack([outer_lrs[chunk.parameter] for chunk in part]).to(_OUTER_LR_DTYPE).view(torch.uint8)
-        )
-        blocks += [header.expand(len(payloads), -1), payloads]
+    for header, body in zip(headers, payloads, strict=True):
+        blocks += [header.expand(len(body), -1), body]
     return torch.cat(blocks, 1)
 
 
@@ -53,6 +53,9 @@ def encode_reply(model: SharedModel, part: Fragment, messages: Tensor, shares: S
     ``messages`` is ``[machines, bytes]``.
     It changes no state, so a fragment may still be discarded, or be sent again after a resume.
     """
+    fused = model.fuse(part, as_owner=True)
+    if fused is not None:
+        return fused.encode_reply(*_weigh_payloads(part, messages, shares), _FEEDBACK)
     sums = _iterate_sums(model, part, messages, shares, _FEEDBACK)
     return torch.cat([chunk.encode(total[None])[0] for chunk, total in sums])
 
@@ -61,6 +64,10 @@ def update_residuals(
     model: SharedModel, part: Fragment, messages: Tensor, shares: Sequence[float], reply: Tensor
 ) -> None:
     """Store the quantization error of an owner's ``reply`` as the residual for these chunks' next turn."""
+    fused = model.fuse(part, as_owner=True)
+    if fused is not None:
+        fused.update_residuals(*_weigh_payloads(part, messages, shares), reply)
+        return
     # The sums are computed again: to keep them would take 32 times a message's memory on the GPU.
     sums = _iterate_sums(model, part, messages, shares, 1.0)
     for (chunk, total), payload in zip(sums, split_message(part, reply), strict=True):
@@ -71,6 +78,13 @@ def update_residuals(
 def _split_header(part: Fragment, messages: Tensor) -> tuple[Tensor, Tensor]:
     boundary = len(part) * _OUTER_LR_DTYPE.itemsize
     return messages[:, :boundary], messages[:, boundary:]
+
+
+def _weigh_payloads(part: Fragment, messages: Tensor, shares: Sequence[float]) -> tuple[Tensor, Tensor]:
+    """Return the messages without their headers, and each payload's factor in the mean."""
+    header, body = _split_header(part, messages)
+    on_host = torch.tensor(shares, dtype=torch.float32, device="cpu")
+    return body, header.view(_OUTER_LR_DTYPE) * on_host.to(messages.device, non_blocking=True)[:, None]
 
 
 def _iterate_sums(

@@ -220,13 +220,18 @@ def _factorize(chunk: Chunk, share: float) -> Chunk:
 
 
 def choose_chunk_elements(model_elements: int) -> int:
-    """Return the size of a large model's chunks, each of which launches about 50 kernels; else 0."""
+    """Return the size of a large model's chunks, since the twin launches 50 kernels for each; else 0."""
     return _LARGE_CHUNK_ELEMENTS if model_elements >= _LARGE_MODEL_ELEMENTS else 0
+
+
+def resolve_chunk_elements(chunk_elements: int) -> int:
+    """Return the size of the largest chunk, for a result of :func:`choose_chunk_elements`."""
+    return chunk_elements or _MAX_CHUNK_ELEMENTS
 
 
 def list_chunks(shapes: Sequence[Sequence[int]], chunk_elements: int = 0) -> list[Chunk]:
     """Return all rows of parameters with these shapes, in chunks that are sent as signs."""
-    return list(_iterate_chunks(shapes, chunk_elements or _MAX_CHUNK_ELEMENTS))
+    return list(_iterate_chunks(shapes, resolve_chunk_elements(chunk_elements)))
 
 
 def split_into_fragments(chunks: Sequence[Chunk], count: int) -> list[Fragment]:

@@ -1,6 +1,6 @@
 """The model that all workers of streamed gossip hold in common, and the arithmetic of one fragment.
 
-It is in the host's memory. A GPU holds the chunk that it is working on, or during steps all, if they fit.
+It is in the host's memory. A GPU holds the chunks that it is working on, or during steps all, if they fit.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from hf_decentral.sync.codecs.base import add_scaled_without_fma_
 from hf_decentral.sync.gossip.averaging.base import StreamSchedule
 from hf_decentral.sync.gossip.averaging.vectors import get_state_dtype
 from hf_decentral.sync.gossip.stream.edits import EditDetector
+from hf_decentral.sync.gossip.stream.fused import FusedFragment, fuse
 from hf_decentral.sync.gossip.stream.residuals import Residuals
 from hf_decentral.sync.gossip.stream.rule import (
     Chunk,
@@ -24,6 +25,7 @@ from hf_decentral.sync.gossip.stream.rule import (
     assign_owners,
     choose_chunk_elements,
     list_chunks,
+    resolve_chunk_elements,
     split_message,
 )
 from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
@@ -36,6 +38,7 @@ from hf_decentral.sync.replicas.parameters import (
 from hf_decentral.sync.transport import Transport
 from hf_decentral.sync.transport.gpu_cache import GpuCache, Slot
 from hf_decentral.sync.transport.pinned import PinnedPool, has_free_host_memory
+from hf_decentral.utils.kernel_check import has_triton
 from hf_decentral.utils.log import format_with_unit, warn_once
 
 # A round of catching up takes as long as a period's steps. Below this, it gains less loss than they would.
@@ -196,8 +199,21 @@ class SharedModel:
 
     # ---- one fragment ----
 
+    def fuse(self, fragment: Fragment, as_owner: bool = False) -> FusedFragment | None:
+        """Return a fragment's weights and values, or its residuals, for Triton; None if torch must do."""
+        if len(self._transport.local) > 1 or not has_triton(self.device):
+            return None
+        largest = resolve_chunk_elements(self.chunk_elements)
+        if as_owner:
+            return fuse(fragment, None, list(map(self.residuals.view, fragment)), self.device, largest)
+        views = list(map(self._view_chunk, fragment))
+        return fuse(fragment, [x for x, _ in views], [z for _, z in views], self.device, largest)
+
     def encode(self, fragment: Fragment) -> Tensor:
         """Return each local worker's quantized difference from this model, ``[local workers, bytes]``."""
+        fused = self.fuse(fragment)
+        if fused is not None:
+            return fused.encode()[None]
         payloads = map(Chunk.encode, fragment, self._iterate_differences(fragment))
         return torch.cat([payload.to(self.device) for payload in payloads], 1)
 
@@ -219,6 +235,12 @@ class SharedModel:
             shares: each machine's weight in the mean.
             machines: the machine of each local worker.
         """
+        fused = self.fuse(fragment) if len(messages) == 2 else None
+        if fused is not None:
+            own = machines[0]
+            pair = shares[own], shares[1 - own]
+            fused.apply(messages[own], messages[1 - own], pair, self.edits.mask, self.progress)
+            return
         for chunk, payloads in zip(fragment, split_message(fragment, messages), strict=True):
             x, stored = self._view_chunk(chunk)
             mean = torch.zeros(x.shape[1:], dtype=stored.dtype, device=x.device)
@@ -237,6 +259,10 @@ class SharedModel:
 
         ``replies`` has those means, and ``sent`` is this process's result of :meth:`encode`.
         """
+        fused = self.fuse(fragment)
+        if fused is not None:
+            fused.apply(sent[0], replies, None, self.edits.mask, self.progress)
+            return
         by_chunk = zip(fragment, split_message(fragment, replies), split_message(fragment, sent), strict=True)
         for chunk, reply, payloads in by_chunk:
             x, stored = self._view_chunk(chunk)
@@ -263,12 +289,13 @@ class SharedModel:
 
     def measure_squared_size(self) -> float:
         """Return the sum of the squares of the first local worker's matrices, without infinite ones."""
-        total = torch.zeros((), dtype=torch.float64, device=self.device)
-        for p, z in zip(self.params, self.values, strict=True):
-            if z.dim() > 1:  # a norm layer's ones would outweigh the matrices
-                norm = torch.linalg.vector_norm(view_with_worker_axis(p, self._transport)[0], dtype=z.dtype)
-                total += norm.square().nan_to_num(0.0, 0.0).to(self.device)
-        return float(total)
+        weights = [view_with_worker_axis(p, self._transport)[0] for p in self.params]
+        matrices = [x for x in weights if x.dim() > 1]  # a norm layer's ones would outweigh them
+        if not matrices:
+            return 0.0
+        norms = torch._foreach_norm(matrices, 2, dtype=self.edits.dtype)
+        squares = torch.stack([norm.to(self.device) for norm in norms]).square_()
+        return float(squares.nan_to_num_(0.0, 0.0).sum(dtype=torch.float64))
 
     def is_close_on_all_machines(self, machines: int, outer_lr: float) -> bool:
         """Return whether the shared model is near enough to all workers to stop catching up. Collective.

@@ -1,0 +1,21 @@
+"""The Triton kernels of streamed gossip, without a GPU."""
+
+import pytest
+
+from tests.sync.codecs.triton_tools import run_checks
+
+pytestmark = pytest.mark.slow
+CHECKS = "tests.sync.gossip.stream_kernel_checks"
+
+
+def test_in_the_interpreter_they_agree_with_their_twins_and_a_llama_needs_few_launches():
+    run_checks(CHECKS, "interpret", "count_a_llamas_launches", TRITON_INTERPRET="1")
+
+
+@pytest.mark.processes
+def test_workers_with_and_without_triton_hold_the_same_shared_model():
+    run_checks(CHECKS, "train_with_and_without_triton", TRITON_INTERPRET="1")
+
+
+def test_they_compile_for_ampere_and_hopper_without_a_spill_or_a_fused_multiply_add(tmp_path):
+    run_checks(CHECKS, "compile_for_gpus", TRITON_CACHE_DIR=str(tmp_path))
