@@ -7,6 +7,7 @@ from unittest.mock import patch
 
 import torch
 
+from hf_decentral.sync.codecs import factors
 from hf_decentral.sync.gossip.averaging.base import StreamSchedule
 from hf_decentral.sync.gossip.stream import edits, fused, kernels, owners
 from hf_decentral.sync.gossip.stream.rule import Chunk, split_message
@@ -16,22 +17,26 @@ from hf_decentral.utils import kernel_check
 from tests.processes import run
 from tests.sync.codecs.triton_tools import check_assembly, count_work, only_compile
 from tests.sync.gossip.stream_launches import count_steps
-from tests.sync.gossip.streaming import LARGER_SHAPES, Training, distance
+from tests.sync.gossip.streaming import Training, distance
 
 CPU = torch.device("cpu")
-SHAPES = [(150, 75), (37, 131), (5, 4, 3, 3), (77,), ()]
+SHAPES = [(74, 67), (9, 131), (5, 4, 3, 3), (39,), ()]
 SIGNS = [
-    Chunk(0, 3, 141, 75),
-    Chunk(1, 30, 7, 131, has_column_scales=False),
+    Chunk(0, 3, 70, 67),
+    Chunk(1, 2, 7, 131, has_column_scales=False),
     Chunk(2, 0, 5, 36),
-    Chunk(3, 1, 70, 1),
+    Chunk(3, 1, 37, 1),
     Chunk(4, 0, 1, 1),
 ]
-FACTORS = [Chunk(0, 3, 141, 75, 35), Chunk(3, 0, 77, 1), Chunk(1, 0, 37, 131, 3), Chunk(2, 0, 5, 36, 2)]
-STEADY_RUNS = {
+FACTORS = [Chunk(0, 3, 70, 67, 33), Chunk(3, 0, 39, 1), Chunk(1, 0, 9, 131, 3), Chunk(2, 0, 5, 36, 2)]
+TRAINED_SHAPES = (30, 4, 15), (9,)
+RUNS = {
     2: [("stream(2, 1)", torch.bfloat16, None), ("stream(5, 2, 2)", torch.float32, None)],
     3: [("stream(2, 2)", torch.float32, "accumadamw")],
 }
+NOISE = factors.draw_noise(256, CPU, torch.float32)
+# The twin's noise depends on a chunk's shape, and the kernels' on its batch.
+share_noise = patch.object(factors, "_draw_noise", lambda *_: NOISE)
 
 
 def use_triton(is_used=True):
@@ -85,7 +90,7 @@ def check_encoding(fragment, dtype, size):
         ours = decode(fragment, model.encode(fragment)[0])
     twins = decode(fragment, model.encode(fragment)[0])
     for x, twin, (exact,) in zip(ours, twins, model._iterate_differences(fragment), strict=True):
-        assert (exact - x).norm() <= 1.08 * (exact - twin).norm(), (x.shape, dtype, size)
+        assert (exact - x).norm() <= 1.02 * (exact - twin).norm(), (x.shape, dtype, size)
         if fragment is SIGNS:
             torch.testing.assert_close(x, twin, rtol=2**-6, atol=0)
     assert not ours[0][2].any() and not ours[0][:, 7].any()
@@ -94,7 +99,7 @@ def check_encoding(fragment, dtype, size):
 def check_what_is_not_finite(fragment):
     """It reaches the receivers in its chunk alone, unless it is in the shared model too, as a mask is."""
     for value, (place, index) in zip(
-        (math.nan, math.inf, -math.inf), [(0, (9, 9)), (1, (36, 130)), (3, 9)], strict=True
+        (math.nan, math.inf, -math.inf), [(0, (9, 9)), (1, (8, 130)), (3, 9)], strict=True
     ):
         model = build_model(torch.float32, 1)
         model.params[place][index] = value
@@ -138,7 +143,7 @@ def check_owner(part):
     expected = owners.encode_reply(twin, part, messages, shares)
     sums = owners._iterate_sums(twin, part, messages, shares, 0.5)
     for (_, exact), x, y in zip(sums, decode(part, reply), decode(part, expected), strict=True):
-        assert (exact - x).norm() <= 1.08 * (exact - y).norm() + 1e-6
+        assert (exact - x).norm() <= 1.02 * (exact - y).norm() + 1e-6
     owners.update_residuals(twin, part, messages, shares, reply)
     torch.testing.assert_close(ours.residuals.tensors, twin.residuals.tensors)
 
@@ -164,7 +169,7 @@ def check_what_the_twin_takes():
         model.params[2] = model.params[2].contiguous(memory_format=torch.channels_last)
         assert model.fuse(SIGNS) is None and build_model(torch.float64, 1).fuse(SIGNS) is None
         model = build_model(torch.float32, 1)
-        model.params[0] = torch.zeros(150, 74)
+        model.params[0] = torch.zeros(74, 69)
         assert model.fuse(SIGNS) is None
 
         fused._passes_check.cache_clear()
@@ -178,41 +183,58 @@ def check_what_the_twin_takes():
     fused.failures.clear()
 
 
+@share_noise
 def interpret():
     check_what_the_twin_takes()
     check_edits()
+    for fragment, dtype, size in (SIGNS, torch.bfloat16, 1.0), (FACTORS, torch.float32, 1e-9):
+        check_encoding(fragment, dtype, size)
+        check_applying(fragment, dtype)
+    check_what_is_not_finite(FACTORS)
+    with offload():
+        check_applying(SIGNS[1:3], torch.float32)
+        check_owner(SIGNS[1:3])
+    assert not fused.failures, fused.failures
+
+
+@share_noise
+def interpret_every_dtype_and_a_high_rank():
     for fragment in (SIGNS, FACTORS):
-        for dtype, size in (torch.float32, 1e-9), (torch.bfloat16, 1.0):
-            check_encoding(fragment, dtype, size)
+        for dtype in (torch.float32, torch.bfloat16, torch.float16):
+            check_encoding(fragment, dtype, 1.0)
             check_applying(fragment, dtype)
         check_what_is_not_finite(fragment)
         check_owner(fragment)
     with offload():
-        check_encoding(SIGNS, torch.float16, 1.0)
-        check_applying(SIGNS, torch.float16)
-        check_owner(SIGNS)
+        check_encoding(FACTORS, torch.float32, 1.0)
+    with patch(f"{__name__}.SHAPES", [(135, 531), (9, 131)]):
+        wide = [Chunk(0, 3, 132, 531, 66), Chunk(1, 0, 9, 131, 3)]
+        check_encoding(wide, torch.float32, 1.0)
+        check_applying(wide, torch.float32)
     assert not fused.failures, fused.failures
 
 
+@share_noise
 def train(worker, hosts):
     """Return the shared model of each run, and what an evaluation gets. The last worker lacks Triton."""
     results = []
-    for averaging, dtype, optimizer in STEADY_RUNS[hosts]:
+    for averaging, dtype, optimizer in RUNS[hosts]:
         has_triton = worker < hosts - 1
         with use_triton(has_triton), count_work() as work:
-            training = Training(tuple(range(hosts)), averaging, optimizer, dtype, worker, LARGER_SHAPES)
+            training = Training(tuple(range(hosts)), averaging, optimizer, dtype, worker, TRAINED_SHAPES)
             results.append(training.train(7).shared() + training.evaluated())
         assert bool(work.kernels["apply_messages"]) == has_triton and not fused.failures
     return results
 
 
+@share_noise
 def train_with_and_without_triton():
-    for hosts, runs in STEADY_RUNS.items():
+    for hosts, runs in RUNS.items():
         for how, first, *others in zip(runs, *run(hosts, train, hosts), strict=True):
             for other in others:
                 for x, y in zip(first, other, strict=True):
                     assert_equal_bits(x, y)
-            twin = Training(tuple(range(hosts)), how[0], how[2], how[1], shapes=LARGER_SHAPES)
+            twin = Training(tuple(range(hosts)), how[0], how[2], how[1], shapes=TRAINED_SHAPES)
             start = [x[:1].float() for x in twin.weights()]
             expected = [z[:1] for z in twin.train(7).shared()]
             assert distance(first[: len(start)], expected) < 0.02 * distance(start, expected), how

@@ -12,6 +12,11 @@ def test_in_the_interpreter_they_agree_with_their_twins_and_a_llama_needs_few_la
     run_checks(CHECKS, "interpret", "count_a_llamas_launches", TRITON_INTERPRET="1")
 
 
+@pytest.mark.exhaustive
+def test_they_agree_in_every_dtype_and_at_a_high_rank():
+    run_checks(CHECKS, "interpret_every_dtype_and_a_high_rank", TRITON_INTERPRET="1")
+
+
 @pytest.mark.processes
 def test_workers_with_and_without_triton_hold_the_same_shared_model():
     run_checks(CHECKS, "train_with_and_without_triton", TRITON_INTERPRET="1")

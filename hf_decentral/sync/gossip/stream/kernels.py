@@ -41,7 +41,8 @@ _SHORT = tl.constexpr(32)
 _BLOCK = tl.constexpr(512)  # no fewer than a program's threads, or several would update one element
 _NORM_PROGRAMS = 128  # for one sample at most
 # With fused multiply-adds, the shared model would differ from that of a worker without Triton.
-_COMPILER_OPTIONS = {"num_warps": 8, "enable_fp_fusion": False}
+# Without a limit of registers, the assembler spills a few to stay below one of its own.
+_COMPILER_OPTIONS = {"num_warps": 8, "enable_fp_fusion": False, "maxnreg": 255}
 
 
 class Batch:
