@@ -243,9 +243,9 @@ def train_with_and_without_triton():
 def count_a_llamas_launches():
     for hosts, schedule, most in (
         (2, (25, 2), 15),
-        (2, (25, 2, 5), 70),
-        (2, (75, 3, 18), 70),
-        (3, (25, 3), 40),
+        (2, (25, 2, 5), 64),
+        (2, (75, 3, 18), 64),
+        (3, (25, 3), 34),
     ):
         steps = count_steps(StreamSchedule(*schedule), hosts)
         assert max(step.total() for step in steps) <= most, (hosts, schedule, steps)
