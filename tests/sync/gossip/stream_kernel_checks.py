@@ -3,9 +3,11 @@
 import math
 from contextlib import contextmanager
 from itertools import product
+from tempfile import TemporaryDirectory
 from unittest.mock import patch
 
 import torch
+import torch.distributed as dist
 
 from hf_decentral.sync.codecs import factors
 from hf_decentral.sync.gossip.averaging.base import StreamSchedule
@@ -14,7 +16,6 @@ from hf_decentral.sync.gossip.stream.rule import Chunk, split_message
 from hf_decentral.sync.gossip.stream.shared_model import SharedModel
 from hf_decentral.sync.transport import InMemoryTransport
 from hf_decentral.utils import kernel_check
-from tests.processes import run
 from tests.sync.codecs.triton_tools import check_assembly, count_work, only_compile
 from tests.sync.gossip.stream_launches import count_steps
 from tests.sync.gossip.streaming import Training, distance
@@ -214,30 +215,33 @@ def interpret_every_dtype_and_a_high_rank():
     assert not fused.failures, fused.failures
 
 
-@share_noise
-def train(worker, hosts):
-    """Return the shared model of each run, and what an evaluation gets. The last worker lacks Triton."""
-    results = []
+def train(worker, hosts, folder):
+    """The last worker lacks Triton."""
+    dist.init_process_group("gloo", init_method=f"file://{folder}/store", rank=worker, world_size=hosts)
+    has_triton = worker < hosts - 1
     for averaging, dtype, optimizer in RUNS[hosts]:
-        has_triton = worker < hosts - 1
+        how = tuple(range(hosts)), averaging, optimizer, dtype
         with use_triton(has_triton), count_work() as work:
-            training = Training(tuple(range(hosts)), averaging, optimizer, dtype, worker, TRAINED_SHAPES)
-            results.append(training.train(7).shared() + training.evaluated())
+            training = Training(*how, worker, TRAINED_SHAPES).train(7)
+            shared = training.shared()
+            first, *others = training.handle.transport.gather(shared + training.evaluated())
         assert bool(work.kernels["apply_messages"]) == has_triton and not fused.failures
-    return results
+        for other in others:
+            for x, y in zip(first, other, strict=True):
+                assert_equal_bits(x, y)
+        twin = Training(*how, shapes=TRAINED_SHAPES)
+        start = [x[:1].float() for x in twin.weights()]
+        expected = [z[:1] for z in twin.train(7).shared()]
+        assert distance(shared, expected) < 0.02 * distance(start, expected), how
+    dist.barrier()
 
 
 @share_noise
 def train_with_and_without_triton():
-    for hosts, runs in RUNS.items():
-        for how, first, *others in zip(runs, *run(hosts, train, hosts), strict=True):
-            for other in others:
-                for x, y in zip(first, other, strict=True):
-                    assert_equal_bits(x, y)
-            twin = Training(tuple(range(hosts)), how[0], how[2], how[1], shapes=TRAINED_SHAPES)
-            start = [x[:1].float() for x in twin.weights()]
-            expected = [z[:1] for z in twin.train(7).shared()]
-            assert distance(first[: len(start)], expected) < 0.02 * distance(start, expected), how
+    """The workers are forks of this process, since those of tests/processes.py lack the interpreter."""
+    for hosts in RUNS:
+        with TemporaryDirectory() as folder:
+            torch.multiprocessing.start_processes(train, (hosts, folder), hosts, start_method="fork")
 
 
 def count_a_llamas_launches():

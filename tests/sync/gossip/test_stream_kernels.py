@@ -19,7 +19,7 @@ def test_they_agree_in_every_dtype_and_at_a_high_rank():
 
 @pytest.mark.processes
 def test_workers_with_and_without_triton_hold_the_same_shared_model():
-    run_checks(CHECKS, "train_with_and_without_triton", TRITON_INTERPRET="1")
+    run_checks(CHECKS, "train_with_and_without_triton", TRITON_INTERPRET="1", GLOO_SOCKET_IFNAME="lo")
 
 
 def test_they_compile_for_ampere_and_hopper_without_a_spill_or_a_fused_multiply_add(tmp_path):
