@@ -160,7 +160,7 @@ def measure_norms(samples: Sequence[tuple[Tensor, int, int, int]]) -> Tensor:
     parts = torch.empty(len(samples), programs, dtype=torch.float32, device=device)
     for dtype in dict.fromkeys(x.dtype for x, *_ in samples):
         rows = [(k, x.data_ptr(), *form) for k, (x, *form) in enumerate(samples) if x.dtype == dtype]
-        for table in _upload_once(tuple(rows), device).split(MOST_PROGRAMS):
+        for table in torch.split(_upload_once(tuple(rows), device), MOST_PROGRAMS):
             with torch.cuda.device_of(table):  # type: ignore[no-untyped-call]
                 measure_samples[programs, len(table)](table, parts, _DTYPES[dtype], **_COMPILER_OPTIONS)
     norms: Tensor = torch.linalg.vector_norm(parts, dim=1)
