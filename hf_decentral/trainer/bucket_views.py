@@ -37,6 +37,8 @@ def use_bucket_views_if_safe(trainer: Trainer) -> None:
     # A second train() may have other callbacks, so it decides again from what the script has asked for.
     is_asked_for = vars(trainer).setdefault("_asks_for_bucket_views", ddp.gradient_as_bucket_view)
     ddp.gradient_as_bucket_view = is_asked_for or _has_only_known_code(cast(PluginTrainer, trainer))
+    if type(plugin.handler) is AllReduceHandler:
+        plugin.handler.adds_bucket_views = ddp.gradient_as_bucket_view and not is_asked_for
 
 
 def _has_only_known_code(trainer: PluginTrainer) -> bool:

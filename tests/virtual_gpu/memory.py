@@ -18,12 +18,12 @@ from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments, Q
 from hf_decentral.job.elastic.gradient_mean import GradientAverager, ScalarsSentWithGradients
 from hf_decentral.job.elastic.group import HostGroup
 from hf_decentral.sync.allreduce.choice import RunConditions
-from hf_decentral.sync.allreduce.reduction import OffloadingReducer, QuantizedReducer
+from hf_decentral.sync.allreduce.reduction import QuantizedReducer
 from hf_decentral.sync.codecs.gradients import tiles
 from hf_decentral.sync.codecs.gradients.formats import build_format
 from hf_decentral.sync.transport import collectives, pinned
 from hf_decentral.trainer.bucket_views import use_bucket_views_if_safe
-from tests.virtual_gpu import residual_cache
+from tests.virtual_gpu import placement
 from tests.virtual_gpu.install import CARD
 
 RANK = int(os.environ["RANK"])
@@ -35,8 +35,8 @@ def simulate(code: str, hosts: int, offloads: bool) -> list[object]:
     """Return the means and residuals of some steps, with a resume and an overflow."""
     torch.manual_seed(0)
     positions, seen = [collectives.WorkerPosition(k, hosts) for k in range(hosts)], []
-    kind = OffloadingReducer if offloads else QuantizedReducer
-    workers = [kind({"w": (256, 256)}, build_format(code), p, GPU) for p in positions]
+    room = 0 if offloads else torch.inf
+    workers = [QuantizedReducer({"w": (256, 256)}, build_format(code), p, GPU, room=room) for p in positions]
     for scale in (1, 1, torch.inf, 1):
         gradients = torch.randn(hosts, 256 * 256, device=GPU) * scale
         pairs = zip(workers, gradients, strict=True)
@@ -151,7 +151,7 @@ if __name__ == "__main__":
     stock, ours = measure_peak(True), measure_peak(False)
     assert ours <= stock + 1, (stock, ours)
     assert measure_elastic_peak() < 4 + 3  # the copy for a retry and the chunks in flight; residuals take 4
-    residual_cache.check_all()
+    placement.check_all()
     with tempfile.TemporaryDirectory() as folder:
         check_views_only_for_known_code(folder)
         assert choose_in_a_full_container(Path(folder)) == "int4"  # its GPU has room

@@ -15,7 +15,7 @@ from transformers import TrainerCallback
 from hf_decentral.errors import LaunchError
 from hf_decentral.plugin.deepspeed.partition import Shard
 from hf_decentral.plugin.running_job import read_job
-from hf_decentral.sync.allreduce.residuals import OffloadedResidual, Residual
+from hf_decentral.sync.allreduce.reduction import QuantizedReducer
 from hf_decentral.sync.transport import ProcessTransport, groups
 from hf_decentral.sync.transport.collectives import CollectivePipeline
 from hf_decentral.sync.transport.pinned import PinnedTensor
@@ -53,7 +53,7 @@ def watch_gossip():
 
 
 @contextmanager
-def watch_residuals():
+def watch_residuals(are_offloaded):
     """Yield the same for ``split``, and check that its residuals cross the bus on side streams."""
     streams = []
 
@@ -66,27 +66,20 @@ def watch_residuals():
 
         return patch.object(PinnedTensor, name, copy)
 
-    def leave_out(name):
-        original = getattr(OffloadedResidual, name)
-
-        def move(*args, **kwargs):
-            count = len(streams)
-            moved = original(*args, **kwargs)
-            del streams[count:]
-            return moved
-
-        return patch.object(OffloadedResidual, name, move)
+    def move(*args, original=QuantizedReducer.widen_room):  # once, on the default stream
+        count = len(streams)
+        original(*args)
+        del streams[count:]
 
     with (
         spy_on(CollectivePipeline, "submit") as submits,
         record_stream("read_into"),
         record_stream("write"),
-        leave_out("to"),  # the cache moves them between two steps
-        leave_out("copy_"),
+        patch.object(QuantizedReducer, "widen_room", move),
     ):
         yield lambda: len(submits.call_args.args[0]._pending) if submits.called else 0
     steady = streams[len(streams) // 2 :]  # planning reads them on the default stream
-    assert steady and all(steady), streams
+    assert bool(steady) == are_offloaded and all(steady), streams
 
 
 def list_nccl_groups():
@@ -99,8 +92,9 @@ def check_overlap(library, method):
     """Check that from step 2 on, each pass has a message in flight, and nothing waits for the device."""
     in_flight = []
     earlier_groups = list_nccl_groups()
-    watch, width = (watch_residuals, 128) if method == "split" else (watch_gossip, 32)
-    with watch() as count_messages, open_trainer(library, method, width) as (trainer, log):
+    are_offloaded = library != "ddp"  # whose freed buckets make room for the residuals
+    watch, width = (watch_residuals(are_offloaded), 128) if method == "split" else (watch_gossip(), 32)
+    with watch as count_messages, open_trainer(library, method, width) as (trainer, log):
 
         def watch_backward(module, inputs, output):
             output["loss"].register_hook(lambda _: in_flight.append(count_messages()))
@@ -126,30 +120,9 @@ def check_overlap(library, method):
     assert not [key for step in log.events[1:] for key in step if "checksums.py" in key], (library, method)
     # The residuals or the shared model move to the GPU in step 3, and stay there.
     if method == "split":
-        assert [any("pinned" in key for key in step) for step in log.events] == [True, True, True, False]
+        assert [any("pinned" in key for key in step) for step in log.events] == [are_offloaded] * 3 + [False]
     elif method == "stream":
         assert [any("gpu_cache" in key for key in step) for step in log.events] == [False, False, True, False]
-
-
-def check_residuals_leave_for_evaluation():
-    """Check that a Trainer frees their memory, although it evaluates the model without DDP's wrapper."""
-    on_gpu = []
-
-    def record(*_):
-        (reducer,) = trainer.plugin.handler.quantized_all_reduces
-        slots = reducer._mean.reducers[""].list_offloaded_slots()
-        on_gpu.append(any(type(residuals[chunk]) is Residual for residuals, chunk in slots))
-
-    class Evaluate(TrainerCallback):
-        def on_step_end(self, args, state, control, **kwargs):
-            if state.global_step == 4:
-                trainer.evaluate(trainer.train_dataset[:1])
-
-    with open_trainer("ddp", "int4", max_steps=5, gradient_accumulation_steps=1) as (trainer, _):
-        trainer.model.register_forward_hook(record)
-        trainer.add_callback(Evaluate())
-        trainer.train()
-    assert on_gpu[:4] == [False, False, False, True] and not any(on_gpu[4:]), on_gpu
 
 
 def check_offload():
@@ -192,6 +165,5 @@ if __name__ == "__main__":
     assert events.count(events.steps[-1], DEVICE_WAIT) == 1
     for case in sys.argv[2:]:
         check_overlap(*case.split(":"))
-    check_residuals_leave_for_evaluation()
     check_offload()
     check_offload_without_gloo()

@@ -225,7 +225,7 @@ def test_residuals_and_queued_chunks_take_little_gpu_memory(python):
 
 @pytest.mark.exhaustive
 def test_residuals_of_three_machines_stay_on_gpus_with_room_and_change_no_bit(python):
-    ended = run_on_gpus(3, python, "residual_cache.py")
+    ended = run_on_gpus(3, python, "placement.py")
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
 
 

@@ -58,7 +58,7 @@ class GradientAverager:
         pipeline = group.open_pipeline(MessageTag.GRADIENTS, wait_for_jobs)
         # In a fixed order, since hosts may use different parameters.
         self.host_mean = HostMean(averaging, pipeline, in_order=True, compiles=fuse)
-        self.host_mean.choose_residual_device(len(flat))
+        self.host_mean.choose_residual_device(len(flat), flat.device)
         self.host_mean.set_model_shapes(shapes := {name: p.shape for name, p in self._params.items()})
         self.host_mean.plan(shapes, flat.device, len(flat))
 

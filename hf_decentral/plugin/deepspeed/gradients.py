@@ -23,7 +23,6 @@ def average_before_steps(
     # The handler compares and repairs the master weights, and not the model's copies of them.
     reducer = handler.prepare_slices(nn.ParameterList(optimizer.local_slices))
     reducer._prepare_slices(shapes, sum(rows.numel() for rows in optimizer.local_slices), engine.device)
-    reducer._mean.cache.watch(engine, engine.device)
     reducer._send_residuals_before_forward(engine)
 
     def average() -> None:

@@ -23,7 +23,7 @@ from torch import Tensor, nn
 from hf_decentral.sync.allreduce import step_model
 from hf_decentral.sync.allreduce.low_bit_rule import SEVERAL_MEANS, find_unmeasured_feature
 from hf_decentral.sync.allreduce.reduction import QuantizedReducer
-from hf_decentral.sync.allreduce.residuals import fits_host_memory
+from hf_decentral.sync.allreduce.residuals import fits_host_memory, get_residual_itemsize
 from hf_decentral.sync.chooser.ranking import (
     SAME_LOSS_RATIO,
     WORTH_MORE_STEPS,
@@ -35,7 +35,7 @@ from hf_decentral.sync.chooser.ranking import (
 from hf_decentral.sync.chooser.step_ratios import Training, estimate_format_ratio
 from hf_decentral.sync.codecs.gradients import formats
 from hf_decentral.sync.codecs.gradients.adapters import find_adapter_rank
-from hf_decentral.sync.codecs.gradients.tiles import Shapes, compute_bits_per_element
+from hf_decentral.sync.codecs.gradients.tiles import Shapes, TileFormat, compute_bits_per_element
 from hf_decentral.sync.transport.collectives import CollectiveKind, Steps, UncountedRequest, WorkerPosition
 from hf_decentral.sync.transport.link_test import measure_link_bandwidth
 from hf_decentral.sync.transport.pinned import MEMORY_MARGIN, has_free_host_memory, read_spare_gpu_bytes
@@ -340,25 +340,30 @@ class FormatChooser:
             return False
         if name == formats.SPLIT and not step_model.count_residual_bytes(self._plan_chunks(name), name):
             return False  # all matrices are too thin for it
-        if self._is_auto and name in formats.DENSE_CHOICES and not self._has_memory_to_look_ahead():
+        if self._is_auto and name in formats.DENSE_CHOICES and not self._has_memory_to_look_ahead(fmt):
             return False
-        has_memory = formats.is_quantized(self.timed) or self._has_memory_for_residuals()
+        has_memory = formats.is_quantized(self.timed) or self._has_memory_for_residuals(fmt)
         return has_memory and fmt.runs_on(self._like.device)
 
-    def _has_memory_to_look_ahead(self) -> bool:
-        needed = formats.SPLIT_BYTES_PER_ELEMENT * self._numel
-        # An optimizer may be offloaded to the host.
-        return has_free_host_memory(needed) and (
-            not self._like.is_cuda or needed <= read_spare_gpu_bytes(self._like.device, MEMORY_MARGIN)
-        )
+    def _has_memory_to_look_ahead(self, fmt: TileFormat) -> bool:
+        needed: float = formats.SPLIT_BYTES_PER_ELEMENT * self._numel
+        if not has_free_host_memory(needed):  # an optimizer may be offloaded to the host
+            return False
+        if not self._like.is_cuda:
+            return True
+        itemsize = get_residual_itemsize(fmt, self._like.device)
+        if itemsize <= self.reducers[0].room and not formats.is_quantized(self.timed):
+            needed += self._numel * itemsize / self.position.workers_per_host  # not in the peak so far
+        return needed <= read_spare_gpu_bytes(self._like.device, MEMORY_MARGIN)
 
-    def _has_memory_for_residuals(self) -> bool:
-        numel = self._numel
+    def _has_memory_for_residuals(self, fmt: TileFormat) -> bool:
         device = self._like.device
-        if device.type != "cuda" or self.reducers[0].offloads:
-            return fits_host_memory(numel, self.position.workers_per_host)
-        copies = 1 + 1 / self.position.workers_per_host  # one is for a checkpoint
-        return copies * numel * self._like.itemsize <= read_spare_gpu_bytes(device, 0.0)
+        itemsize = get_residual_itemsize(fmt, device)
+        inside = self.position.workers_per_host
+        if device.type != "cuda" or self.reducers[0].room < math.inf:
+            return fits_host_memory(self._numel, itemsize, inside)
+        needed = self._numel * (itemsize / inside + torch.float32.itemsize)  # with the copy for a checkpoint
+        return needed <= read_spare_gpu_bytes(device, 0.0)
 
     def _measure_bandwidth(self) -> float:
         def average_(values: Tensor) -> None:

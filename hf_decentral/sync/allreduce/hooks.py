@@ -169,7 +169,6 @@ class QuantizedAllReduce:
         self._fsdp_modules = WeakSet(module for _, module in groups)
         for name, module in groups:
             cast("FSDPModule", module).set_all_reduce_hook(partial(self._reduce_fsdp_gradients, name))
-        self._mean.cache.watch(model, like.device)
         self._send_residuals_before_forward(model)
 
     def prepare_ddp_model(self, model: DistributedDataParallel) -> None:
@@ -208,11 +207,12 @@ class QuantizedAllReduce:
         like = next(iter(reduced.values()), named[0][1])
         self._pipeline.init_nccl_communicators(like)
         self._mean.set_model_shapes(shapes := {name: self._shapes[name] for name in reduced})
-        self._mean.check_memory(self._numel, like, self._pipeline.gather_in_shard_group)
+        synchronizer = find_synchronizer(model)
+        frees_buckets = synchronizer is not None and synchronizer.averager.frees_buckets
+        self._mean.check_memory(self._numel, like, self._pipeline.gather_in_shard_group, frees_buckets)
         self._mean.plan(shapes, like.device, self._numel)
-        self._mean.cache.watch(model, like.device)
         broadcast_buffers_early(model)
-        if model.find_unused_parameters and not find_synchronizer(model):
+        if model.find_unused_parameters and synchronizer is None:
             self._used_parameters = UsedParametersGroup(model, self._pipeline)
 
     def set_parameters(self, params: Mapping[str, Tensor]) -> None:

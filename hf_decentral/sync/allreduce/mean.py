@@ -9,6 +9,7 @@ runner      CollectivePipeline, with or without a lighthouse
 
 from __future__ import annotations
 
+import math
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -18,6 +19,7 @@ from functools import partial
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from torch.optim import Optimizer
 
 from hf_decentral.errors import SettingsError
 from hf_decentral.sync.allreduce.choice import (
@@ -29,13 +31,8 @@ from hf_decentral.sync.allreduce.choice import (
     gather_rows,
 )
 from hf_decentral.sync.allreduce.low_bit_rule import MASKS, SEVERAL_MEANS, MaskDetector, MeanCounter
-from hf_decentral.sync.allreduce.reduction import (
-    OffloadingReducer,
-    QuantizedReducer,
-    get_param_name_from_state_key,
-)
-from hf_decentral.sync.allreduce.residual_cache import ResidualCache
-from hf_decentral.sync.allreduce.residuals import fits_host_memory
+from hf_decentral.sync.allreduce.reduction import QuantizedReducer, get_param_name_from_state_key
+from hf_decentral.sync.allreduce.residuals import fits_host_memory, get_residual_itemsize
 from hf_decentral.sync.allreduce.small_models import ChunkOptions
 from hf_decentral.sync.allreduce.solver_handles import reserve_solver_handles
 from hf_decentral.sync.allreduce.step_model import StepTimer, build_wire_format
@@ -43,13 +40,18 @@ from hf_decentral.sync.chooser.ranking import Choice
 from hf_decentral.sync.codecs.gradients import formats
 from hf_decentral.sync.codecs.gradients.adapters import find_adapter_rank
 from hf_decentral.sync.codecs.gradients.tiles import GradientChunk, Shapes, TileFormat
+from hf_decentral.sync.replicas.step_listeners import add_step_listener
 from hf_decentral.sync.transport.collectives import CollectivePipeline, Steps
+from hf_decentral.sync.transport.pinned import WIDE_MEMORY_MARGIN, read_spare_gpu_bytes
 from hf_decentral.sync.transport.stopwatch import read_clock_after_device_sync
 from hf_decentral.utils.log import warn_once
 
 MIN_ELEMENTS_TO_COMPILE = 1 << 25  # gradient elements per process; with fewer, compiling does not pay off
 # Steps times elements, from which a compiled quantizer saves more time than compiling it takes.
 _BREAK_EVEN_ELEMENTS = {"cpu": 1e10, "cuda": 1e11}
+# Per parameter. Freed buckets save 2 bytes or 4, and plain torch's temporaries need the other 2.
+_BYTES_OF_FREED_BUCKETS = 2
+_STEPS_BEFORE_PLACING = 2  # the first allocates the optimizer's state only at its end
 _WITHOUT_RESIDUALS = "bf16"
 _FALLBACK = formats.AUTO_CHOICES[-1]  # it keeps zeros, and sends next to nothing late
 _COPY_ELEMENTS = 1 << 20  # elements of a kept residual that are brought to the device at a time
@@ -64,6 +66,9 @@ class HostMean:
 
     A *unit* is a set of gradients that are planned together: a full model, named "", or a module of FSDP2.
 
+    A GPU keeps its residuals from the start if freed buckets have made room for them, or if the host has
+    none. Otherwise they are offloaded, and move to the GPU for good if the first steps leave ample memory.
+
     Args:
         averaging: the gradient format between hosts.
         runner: runs the collectives.
@@ -76,7 +81,6 @@ class HostMean:
         choice: what ``auto`` or ``subbit`` has chosen in this run, and why; None until then.
         get_conditions: is asked when a format is chosen or compiled.
         reducers: each unit's chunks and residuals.
-        cache: has offloaded residuals on the GPU while it has room.
         passes: how often the gradients have been averaged.
     """
 
@@ -92,7 +96,11 @@ class HostMean:
         # The format of the steps that are timed for a choice. Under auto it follows the link.
         self._initial = formats.PLAIN if averaging == formats.AUTO_FORMAT else averaging
         self._has_memory_for_residuals = True
-        self._offloads = False
+        self._room = math.inf  # see QuantizedReducer
+        self._saved_bytes = 0  # per parameter, compared with the stock job
+        self._steps = 0  # of an optimizer, since the room was set
+        self._is_new_step = False
+        self._is_placed = True
         self._rank = 0
         self._shapes: Shapes = {}
         self._has_first_format = self._has_seen_forward = False
@@ -106,7 +114,6 @@ class HostMean:
         if caution := formats.get_loss_warning(averaging):
             warn_once(caution)
         self.reducers: dict[str, QuantizedReducer] = {}
-        self.cache = ResidualCache()
         self._plans: dict[str, tuple[Shapes, torch.device, int]] = {}
         self._turns: Counter[str] = Counter()  # by unit
         self._stored: dict[str, Tensor] = {}  # residuals that no reducer holds
@@ -146,23 +153,64 @@ class HostMean:
             self._replan(before, self._initial)
         else:
             self._select_format(self.chosen or None)  # forgets the steps that were timed
-        self.choose_residual_device(numel)
+        self.choose_residual_device(numel, device)
         self.plan(shapes, device, numel)
 
-    def choose_residual_device(self, numel: int) -> None:
-        """Give a GPU's residuals of ``numel`` gradient elements host memory, if they fit there."""
-        self._offloads = fits_host_memory(numel, self._runner.position.workers_per_host)
+    def choose_residual_device(self, numel: int, device: torch.device) -> bool:
+        """Decide where the residuals of ``numel`` gradient elements begin. Return whether the host has
+        the memory for them.
+        """
+        inside = self._runner.position.workers_per_host
+        fmt, _ = build_wire_format(self.averaging)
+        fits_host = fits_host_memory(numel, get_residual_itemsize(fmt, device), inside)
+        may_offload = fits_host and device.type == "cuda"
+        self._room = self._saved_bytes * inside if may_offload else math.inf
+        self._is_placed = not may_offload
+        self._steps = 0
+        return fits_host
 
-    def check_memory(self, numel: int, like: Tensor, gather_shards: Callable[[Tensor], Tensor]) -> None:
+    def check_memory(
+        self,
+        numel: int,
+        like: Tensor,
+        gather_shards: Callable[[Tensor], Tensor],
+        frees_buckets: bool = False,
+    ) -> None:
         """Decide, before the first plan, where the residuals of ``numel`` gradient elements go. If a host
         lacks the memory, ``auto`` times its steps without any on all workers. Collective.
+
+        Args:
+            frees_buckets: whether this job holds one copy of the gradients less than the stock job.
         """
-        self.choose_residual_device(numel)
+        self._saved_bytes = _BYTES_OF_FREED_BUCKETS if frees_buckets else 0
+        fits_host = self.choose_residual_device(numel, like.device)
+        if like.is_cuda:
+            add_step_listener(self)
         self._reserve_solver_handles(like.device)  # FSDP2 plans only during backward
         if self._configured != formats.AUTO_FORMAT or self._runner.position.hosts == 1:
             return
-        row = like.new_tensor([[self._offloads]], dtype=torch.float32)
+        row = like.new_tensor([[fits_host]], dtype=torch.float32)
         self._has_memory_for_residuals = bool(self._gather_from_processes(row, gather_shards).all())
+
+    def before_optimizer_step(self, optimizer: Optimizer) -> None:
+        """Count the first optimizer that steps after a mean."""
+        if self._is_new_step:
+            self._steps += 1
+        self._is_new_step = False
+
+    def _place_residuals(self, device: torch.device) -> None:
+        """After a mean, give the residuals the memory that whole steps have left. Each process does so once,
+        and alone.
+        """
+        self._is_new_step = True
+        if self._is_placed or self._steps < _STEPS_BEFORE_PLACING:
+            return
+        self._is_placed = True
+        numel = sum(sum(reducer.sizes.values()) for reducer in self.reducers.values())
+        spare = read_spare_gpu_bytes(device, WIDE_MEMORY_MARGIN)
+        self._room = max(self._room, spare * self._runner.position.workers_per_host / max(1, numel))
+        for reducer in self.reducers.values():
+            reducer.widen_room(self._room)
 
     def _gather_from_processes(self, row: Tensor, gather_shards: Callable[[Tensor], Tensor]) -> Tensor:
         return gather_shards(gather_rows(row, self._runner.position, partial(self._run, row)))
@@ -198,12 +246,12 @@ class HostMean:
         position = self._runner.position
         splits = not self._in_order and not unit  # FSDP2 hands over all of a unit at once
         options = ChunkOptions(splits, self._may_have_cpu_peers)
-        self.cache.reset()
         self.reducers.pop(unit, None)  # frees its residuals first
         self._sent_residuals.discard(unit)
         self._reserve_solver_handles(device)
-        kind = OffloadingReducer if self._offloads and device.type == "cuda" else QuantizedReducer
-        reducer = kind(shapes, self._format, position, device, numel, self._dtype, options)
+        reducer = QuantizedReducer(
+            shapes, self._format, position, device, numel, self._dtype, options, self._room
+        )
         self.reducers[unit] = reducer
         if self._should_compile(unit, self.averaging):
             reducer.compile_quantizers()
@@ -223,6 +271,8 @@ class HostMean:
             return False
         if device.type == "cpu" and formats.parse_format(averaging).row.compiled_time == 1:
             return False
+        if device.type == "cuda" and self._format and self._format.fused_quantizer:
+            return False  # its kernels are in Triton, which torch.compile would need too
         steps = self.get_conditions().planned_steps
         return not steps or steps * numel >= _BREAK_EVEN_ELEMENTS[device.type]
 
@@ -351,9 +401,9 @@ class HostMean:
             self._counter.count_mean(checksums)
         for unit in self.reducers:  # a name for a reducer would keep its residuals through a change of format
             self.reducers[unit].finish_step(checksums)
+        self._place_residuals(checksums.device)
         if self._timer is None:
             self._check_optimizer(while_planning)
-            self.cache.place(self.reducers.values())  # not earlier, since the choice reads the peak memory
             return
         timer = self._timer
         timer.finish_step(local[0].device)
@@ -554,7 +604,6 @@ class HostMean:
 
     def state_dict(self) -> dict[str, Tensor]:
         """Return this process's residuals by parameter name, and any other state under keys with a colon."""
-        self.cache.write_back()
         reducers = self.reducers.values() if self._format else ()
         state = {key: x for reducer in reducers for key, x in reducer.copy_residuals().items()}
         for kept, suffix in ((self._stored, ""), (self._accumulated, ""), (self._carried, _CARRIED)):
@@ -571,7 +620,6 @@ class HostMean:
             CheckpointError: a residual of another size than its parameter.
         """
         self._discard_signs()
-        self.cache.write_back()
         before = self.averaging
         self._select_format(decode_choice(self._configured, state) or None)
         self._has_first_format = self._has_seen_forward = False

@@ -42,7 +42,6 @@ from hf_decentral.sync.codecs.gradients.split import SplitFormat
 from hf_decentral.sync.codecs.gradients.tile_table import Tiles, TileTable
 from hf_decentral.sync.codecs.gradients.tiles import GradientChunk, Shapes, TileFormat, TileQuantizer
 from hf_decentral.sync.transport.collectives import Steps, WorkerPosition
-from hf_decentral.sync.transport.gpu_cache import Slot
 from hf_decentral.utils.log import print_notice_once
 
 _DEFAULT_OPTIONS = ChunkOptions()
@@ -74,6 +73,8 @@ class QuantizedReducer:
             total of ``shapes``.
         dtype: what unquantized chunks are sent in between hosts.
         options: whether chunks may be split or joined.
+        room: the bytes that a GPU has for each element of a residual. Wider residuals are offloaded to the
+            host, which also gets the copies for checkpoints. Without a limit, nothing goes to the host.
 
     Attributes:
         chunks: what the gradients are split into; each chunk is sent as one message.
@@ -82,8 +83,6 @@ class QuantizedReducer:
         checksum: a one-element tensor that is not finite if any averaged gradient of this step is not. See
             :meth:`finish_step`.
     """
-
-    offloads = False
 
     def __init__(
         self,
@@ -94,6 +93,7 @@ class QuantizedReducer:
         numel: int | None = None,
         dtype: torch.dtype = torch.float32,
         options: ChunkOptions = _DEFAULT_OPTIONS,
+        room: float = math.inf,
     ) -> None:
         self.sizes = {name: math.prod(shape) for name, shape in shapes.items()}
         if fmt and position.hosts > 1 and not fmt.runs_on(device):
@@ -123,7 +123,8 @@ class QuantizedReducer:
             for chunk, quantizer in self._quantizers.items()
             if isinstance(quantizer, FusedQuantizer)
         }
-        self._state_device = torch.device("cpu") if self.offloads else device
+        self.room = room
+        self._state_device = device if room == math.inf else torch.device("cpu")
         self._residuals = {p: self._make_residual(p) for p in self._quantizers}
         self._states = {p: self._make_state(p) for p in self._quantizers}  # each [hosts, tiles, ...]
         self._residual_chunks = adapter_residuals.join_residual_chunks(self.chunks)
@@ -143,7 +144,9 @@ class QuantizedReducer:
         shape = (self._position.hosts, chunk.shape[0] // self._workers, *chunk.shape[1:])
         is_fused = isinstance(self._quantizers[chunk], FusedQuantizer)
         like = self.checksum.to(RESIDUAL_DTYPE) if is_fused else self.checksum
-        return OffloadedResidual(shape, like) if self.offloads else Residual(like.new_zeros(shape))
+        if like.itemsize > self.room:
+            return OffloadedResidual(shape, like)
+        return Residual(like.new_zeros(shape))
 
     def _make_state(self, chunk: GradientChunk) -> dict[str, Tensor]:
         residual = self._residuals[chunk].read()
@@ -293,16 +296,12 @@ class QuantizedReducer:
             zero_if(tensors, overflow)
         self.checksum.zero_()
 
-    def list_offloaded_slots(self) -> list[Slot]:
-        """Return the residuals that a ``GpuCache`` may move.
-
-        An adapter's stay where they are, since another thread may change them during a forward pass.
-        """
-        return [
-            (self._residuals, chunk)
-            for chunk in self._quantizers
-            if self.offloads and (not chunk.residual_bits or isinstance(chunk.format, SplitFormat))
-        ]
+    def widen_room(self, room: float) -> None:
+        """Move the offloaded residuals that fit a larger ``room`` to the GPU, with no chunk in flight."""
+        self.room = room
+        for chunk, residual in self._residuals.items():
+            if isinstance(residual, OffloadedResidual) and residual.itemsize <= room:
+                self._residuals[chunk] = Residual(residual.read())
 
     def copy_residuals(self) -> dict[str, Tensor]:
         """Return a flat copy of each gradient's error-feedback residual by name, and the format's state."""
@@ -394,12 +393,6 @@ class QuantizedReducer:
         host = self._position.host
         order[host], order[-1] = order[-1], order[host]
         return shards[order]
-
-
-class OffloadingReducer(QuantizedReducer):
-    """A reducer for a GPU that keeps its residuals, and the copies of them, in the host's memory."""
-
-    offloads = True
 
 
 def _split_state_by_parameter(chunk: GradientChunk, kind: str, state: Tensor) -> dict[str, Tensor]:

@@ -2,12 +2,11 @@
 
 A residual has as many elements as a gradient, and DDP has none. Offloaded, it crosses the bus to the GPU and
 back for each message that changes it, and to the GPU once more for the signs of ``split``. No message waits
-for the way back. A GPU with room spares all of that (residual_cache.py). The arithmetic is always the same.
+for the way back. ``HostMean`` spares a GPU with room all of that. The arithmetic is always the same.
 """
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import cycle
@@ -16,11 +15,13 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hf_decentral.sync.codecs.gradients.tiles import GradientChunk
+from hf_decentral.sync.codecs.gradients.fused import RESIDUAL_DTYPE
+from hf_decentral.sync.codecs.gradients.tiles import GradientChunk, TileFormat
 from hf_decentral.sync.replicas.parameters import find_nonzero_rows
 from hf_decentral.sync.transport.background import get_side_stream
 from hf_decentral.sync.transport.collectives import WorkerPosition
 from hf_decentral.sync.transport.pinned import PinnedTensor, has_free_host_memory
+from hf_decentral.utils.kernel_check import has_triton
 
 SPIKE = 16
 """A residual's message is not applied after a gradient so many times as large as the next."""
@@ -42,8 +43,6 @@ class Residual:
 
     def read(self, shards: slice = slice(None)) -> Tensor:
         """Return some hosts' shards on the device, not to be changed."""
-        if self._values.is_cuda:  # the cache may free them before this stream has read them
-            self._values.record_stream(torch.cuda.current_stream(self._values.device))
         return self._values[shards]
 
     @contextmanager
@@ -63,13 +62,12 @@ class Residual:
 class OffloadedResidual(Residual):
     """A residual in pinned memory. Only the GPU's streams touch it, so no message makes the host wait.
 
-    It is zero at first, and has the dtype and GPU of ``like``. A ``GpuCache`` moves it as it does a tensor,
-    and the host waits for the way back.
+    It is zero at first, and has the dtype and GPU of ``like``.
     """
 
     def __init__(self, shape: tuple[int, ...], like: Tensor) -> None:
         self.shape = shape
-        self.nbytes = math.prod(shape) * like.itemsize
+        self.itemsize = like.itemsize
         self._like = like
         self._shards = [PinnedTensor(shape[1:], like) for _ in range(shape[0])]
         self._is_zero = like.new_ones(shape[0], 1, 1, 1, dtype=torch.bool)  # whatever a shard holds
@@ -113,16 +111,6 @@ class OffloadedResidual(Residual):
         for shard, pinned in zip(values, self._shards[shards], strict=True):
             pinned.write(shard)
 
-    def to(self, device: torch.device, non_blocking: bool) -> Residual:
-        """Return a copy on the GPU, which steps then change in place."""
-        return Residual(self.read().to(device, non_blocking=non_blocking))
-
-    def copy_(self, cached: Residual) -> OffloadedResidual:
-        """Take the values of such a copy, wait for them, and return this residual."""
-        self.write(cached.read())
-        torch.cuda.current_stream(self._like.device).synchronize()  # any stream may read them next
-        return self
-
     def zero_if(self, condition: Tensor) -> None:
         """Have the residual read as zero if a scalar on the GPU is true."""
         self._is_zero.logical_or_(condition)
@@ -149,11 +137,17 @@ def remove_own_shard(received: Tensor, position: WorkerPosition) -> Tensor:
     return shards[:-1]
 
 
-def fits_host_memory(numel: int, workers_per_host: int) -> bool:
+def get_residual_itemsize(fmt: TileFormat | None, device: torch.device) -> int:
+    """Return the bytes of an element of a format's residuals."""
+    is_fused = fmt is not None and fmt.fused_quantizer and has_triton(device)
+    return (RESIDUAL_DTYPE if is_fused else torch.float32).itemsize
+
+
+def fits_host_memory(numel: int, itemsize: int, workers_per_host: int) -> bool:
     """Return whether this machine can hold the residuals of its processes, each with ``numel`` gradient
-    elements, and the flat copies that they make for a checkpoint.
+    elements, and the flat float32 copies that they make for a checkpoint.
     """
-    return has_free_host_memory((1 + 1 / workers_per_host) * numel * torch.float32.itemsize)
+    return has_free_host_memory(numel * (itemsize / workers_per_host + torch.float32.itemsize))
 
 
 def make_zeros(size: int, device: torch.device) -> Tensor:

@@ -74,11 +74,13 @@ class AllReduceHandler(SyncHandler):
     """Synchronizes workers by averaging their gradients, under DistributedDataParallel or FSDP2.
 
     Attributes:
+        adds_bucket_views: whether the gradients are views of DDP's buckets without the script's asking.
         on_forward: a callback that runs before DDP communicates at the start of a forward pass.
         predict_stream: lets ``auto`` weigh streamed gossip too; None unless the run has ``method=auto``.
     """
 
     reduces_gradients = True
+    adds_bucket_views = False
     traffic: _GradientTraffic
     look_ahead: _ForwardPassLookAhead
 
@@ -112,6 +114,8 @@ class AllReduceHandler(SyncHandler):
         hook: Hook = partial(_average_unquantized, group, self.config.averaging)
         if self._should_quantize():
             reducer = self._create_quantized_all_reduce(model)
+            if synchronizer and self.adds_bucket_views:
+                synchronizer.averager.free_buckets_with_gradients()
             reducer.prepare_ddp_model(model)
             hook = reducer.reduce
             if synchronizer and model.bucket_bytes_cap_default:
@@ -316,17 +320,6 @@ class AllReduceHandler(SyncHandler):
         if not self._sends_residuals_at_backward:
             # The residuals are sent after DDP's buffers, which would otherwise queue behind them.
             self._send_residuals(model)
-
-    @contextmanager
-    def averaged(self, model: nn.Module) -> Iterator[nn.Module]:
-        """Return a context for an evaluation or a save. The model already holds the mean."""
-        self._offload_residuals()
-        with super().averaged(model):
-            yield model
-
-    def _offload_residuals(self) -> None:
-        for reducer in self.quantized_all_reduces:
-            reducer._mean.cache.write_back()
 
     @property
     def _sends_residuals_at_backward(self) -> bool:
@@ -556,12 +549,6 @@ class _ForwardPassLookAhead(LookAheadOffsets):
     def record_optimizer_step(self) -> None:
         """Note in which mode this loop runs the passes that train."""
         self._was_last_step_in_train_mode = self._is_pass_in_train_mode
-
-    def _shift_weights(self, model: nn.Module, ahead: bool) -> None:
-        if not ahead:
-            # An evaluation or a save follows, and may need the memory.
-            self.handler._offload_residuals()
-        super()._shift_weights(model, ahead)
 
 
 class _AlwaysOpenMessages(SmallMessages):

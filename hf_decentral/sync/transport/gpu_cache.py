@@ -2,30 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable
+from collections.abc import Hashable
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from hf_decentral.sync.transport.pinned import read_spare_gpu_bytes
+from hf_decentral.sync.transport.pinned import WIDE_MEMORY_MARGIN, read_spare_gpu_bytes
 
 Slot = tuple[Any, Hashable]
-"""A list or dict, and the key of a tensor in it, or of an object with ``nbytes``, ``to`` and ``copy_``."""
+"""A list or dict, and the key of a tensor in it."""
 
 PLACEMENT_STEPS = 3  # between two looks at the GPU's peak memory, which the first step does not reach
-_MARGIN = 0.25  # of the GPU's memory. It is wide, since the cache only saves time and a batch may be longer.
 
 
 class GpuCache:
-    """Replaces tensors in the host's memory by copies on a GPU, and writes those back on request.
+    """Replaces tensors in the host's memory by copies on a GPU, and writes those back on request."""
 
-    Args:
-        wait_for_writes: makes the current stream wait for others that write the tensors, before they move.
-    """
-
-    def __init__(self, wait_for_writes: Callable[[], None] = lambda: None) -> None:
-        self._wait_for_writes = wait_for_writes
+    def __init__(self) -> None:
         self._originals: list[tuple[Slot, Tensor]] = []
         self._peak_with_copies = 0
 
@@ -34,10 +28,9 @@ class GpuCache:
         peak = torch.cuda.max_memory_allocated(device)
         is_counted = self._originals or peak == self._peak_with_copies
         needed = 0 if is_counted else sum(tensors[key].nbytes for tensors, key in slots)
-        if needed >= read_spare_gpu_bytes(device, _MARGIN):
+        if needed >= read_spare_gpu_bytes(device, WIDE_MEMORY_MARGIN):
             self.write_back()
         elif not self._originals:
-            self._wait_for_writes()
             for tensors, key in slots:
                 self._originals.append(((tensors, key), tensors[key]))
                 tensors[key] = tensors[key].to(device, non_blocking=True)
@@ -45,7 +38,6 @@ class GpuCache:
     def write_back(self) -> None:
         """Put the host's tensors back in their slots, with the present values."""
         if self._originals:
-            self._wait_for_writes()
             self._peak_with_copies = torch.cuda.max_memory_allocated()
         while self._originals:
             (tensors, key), original = self._originals.pop()

@@ -16,6 +16,8 @@ from hf_decentral.sync.transport.link.staging import allocate_on_host
 
 MEMORY_MARGIN = 0.1
 """The share of memory that ``auto`` leaves free, for longer batches, fragmentation and NCCL's buffers."""
+WIDE_MEMORY_MARGIN = 0.25
+"""The share that must stay free for state to move to the GPU, where it only saves time."""
 _PAGE = 1 << 21  # elements
 _CGROUP = Path("/sys/fs/cgroup")
 # The file with a container's limit, and the entry of memory.stat that counts its use without cached files.

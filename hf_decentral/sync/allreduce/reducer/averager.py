@@ -59,6 +59,7 @@ class BucketAverager:
     Attributes:
         parameters: those whose gradients are averaged.
         group: the process group of the plain All-Reduce.
+        frees_buckets: see :meth:`free_buckets_with_gradients`.
         passes: how often the gradients have been averaged.
         has_averaged: whether the first backward pass is over. That pass sends no bucket early, since it
             shows which parameters are trained, and which gradients come from reentrant checkpoints.
@@ -75,11 +76,20 @@ class BucketAverager:
         self._in_flight: list[torch.futures.Future[Any]] = []
         self.parameters = AveragedParameters(model, run)
         self.has_averaged = False
+        self.frees_buckets = False
         self.passes = 0
         self._is_reordered = False  # since the last pass began
         self._step = 1
         self.is_applied = True
         self._is_presumed = self._was_presumed = False  # of this exchange, and of the one before
+        self._build_buckets()
+
+    def free_buckets_with_gradients(self) -> None:
+        """Leave each bucket's memory to the gradients that view it, so that ``zero_grad()`` frees it.
+
+        Gradients and buckets then take one copy of the weights less than under DDP, at any time of a step.
+        """
+        self.frees_buckets = True
         self._build_buckets()
 
     def free_first_buckets(self) -> None:
@@ -134,6 +144,9 @@ class BucketAverager:
             self._exchange_remaining_buckets(late=set())
         if self._needs_order and not usage.has_new:  # the arrivals of new parameters were not watched
             self._order_buckets(list(arrivals.reached))
+        if self.frees_buckets:
+            for bucket in self._buckets:
+                bucket.release_memory()
         self.has_averaged = True
         self.passes += 1
         self.is_applied = False
@@ -218,7 +231,10 @@ class BucketAverager:
 
     def _build_buckets(self) -> None:
         self._needs_order = self._layout.follows_arrivals
-        self._set_buckets(self._layout.build_first_buckets(list(self.parameters.agreed.values())))
+        params = list(self.parameters.agreed.values())
+        # DDP begins with one bucket for all, which would be allocated beside all activations.
+        is_single = self._layout.follows_arrivals and not self.frees_buckets
+        self._set_buckets(self._layout.build_first_buckets(params, is_single))
 
     def _order_buckets(self, reached: list[int]) -> None:
         """Rebuild the buckets in the order in which the first worker's gradients have arrived. Collective."""

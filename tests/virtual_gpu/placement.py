@@ -1,6 +1,6 @@
 """Count the bytes of the residuals that cross the bus, with and without room on the GPU.
 
-python -m tests.virtual_gpu torchrun --standalone --nproc-per-node 2 tests/virtual_gpu/residual_cache.py
+python -m tests.virtual_gpu torchrun --standalone --nproc-per-node 2 tests/virtual_gpu/placement.py
 """
 
 import io
@@ -21,7 +21,7 @@ GPU = torch.device("cuda", int(os.environ["RANK"]))
 WIDTH = 192  # its rows divide among two or three hosts without padding
 NUMEL = WIDTH**2
 # Bytes an element, to the GPU and to the host.
-SPLIT, NOTHING, FILL, WRITE_BACK = (8, 4), (0, 0), (4, 0), (0, 4)
+SPLIT, NOTHING, MOVE = (8, 4), (0, 0), (4, 0)
 
 
 class BusCounter(TorchDispatchMode):
@@ -77,17 +77,19 @@ def add(*counts):
 
 
 def train(has_room):
-    """Return the counts and the checkpoints of a run in which the residuals have to leave four times."""
+    """Return the counts and the checkpoints of a run with an evaluation, an overflow and a resume."""
     run = Run("split")
     with nullcontext() if has_room else fill_card():
-        counts = [run.step() for _ in range(4)] + [run.step(rows=1), run.evaluate()]
-        counts += [run.step() for _ in range(3)] + [run.step(scale=torch.inf), run.step()]
-        counts += [run.step(rows=3) for _ in range(3)]
+        counts = [run.step() for _ in range(3)]
+    with fill_card() if has_room else nullcontext():  # too late to change anything
+        assert run.evaluate() == NOTHING
+        counts += [run.step(rows=3), run.step(scale=torch.inf), run.step()]
         saved = [run.save()]
         counts += [run.step() for _ in range(3)]
         run.reducer.load_state_dict(torch.load(io.BytesIO(saved[0]))[1])
-        counts += [run.step() for _ in range(4)]
+        counts += [run.step() for _ in range(3)]
         saved.append(run.save())
+    assert all(x.is_cpu for x in run.reducer.state_dict().values())
     run.reducer.close()
     return counts, saved
 
@@ -95,40 +97,33 @@ def train(has_room):
 def check_both_placements():
     (on_host, expected), (on_gpu, saved) = train(has_room=False), train(has_room=True)
     assert saved == expected and saved[0] != saved[1]
-    assert on_host == [*[SPLIT] * 5, NOTHING, *[SPLIT] * 15], on_host
-    moving_in = [SPLIT, SPLIT, add(SPLIT, FILL)]
-    # The longer batch: its signs have been read from the GPU before the forward pass begins.
-    longer = [add((4, 4), WRITE_BACK), *moving_in[1:]]
-    until_longer = [*moving_in, NOTHING, NOTHING, WRITE_BACK, *moving_in, NOTHING, NOTHING]
-    assert on_gpu == [*until_longer, *longer, *moving_in, *moving_in, NOTHING], on_gpu
+    assert on_host == [SPLIT] * 12, on_host
+    assert on_gpu == [SPLIT, SPLIT, add(SPLIT, MOVE), *[NOTHING] * 9], on_gpu
 
 
 def check_room_is_judged_by_whole_steps():
-    """Check that the residuals wait for the optimizer's state, and leave a GPU that has become full."""
+    """Check that the residuals wait for the optimizer's state, and that a later format keeps their room."""
     run = Run("int4")
     assert run.step(passes=4) == (16, 16)
     assert [run.step() for _ in range(3)] == [(4, 4), (8, 4), NOTHING]
     with fill_card():
-        assert [run.step() for _ in range(3)] == [NOTHING, WRITE_BACK, (4, 4)]
+        run.reducer.set_format("int8")
+        assert run.step() == NOTHING
     run.reducer.close()
 
 
-def check_longer_batch_needs_room_of_its_own():
-    """Check that a peak which included the residuals is no reason to bring them back for a longer batch."""
-    run = Run("int4")
-    # Room for half of the residuals beyond the peak, which that batch does not raise.
-    with patch("torch.cuda.max_memory_allocated", lambda device=None: peak):
-        peak = 0
-        assert [run.step() for _ in range(4)][-1] == NOTHING
-        peak = 0.75 * CARD.total_memory - 2 * NUMEL
-        assert [run.step(rows=3) for _ in range(4)] == [(4, 8), (4, 4), (4, 4), (4, 4)]
-    run.reducer.close()
+def check_a_quarter_stays_free():
+    for spare, last in (3 * NUMEL, (4, 4)), (5 * NUMEL, NOTHING):
+        run = Run("int4")
+        with patch("torch.cuda.max_memory_allocated", return_value=0.75 * CARD.total_memory - spare):
+            assert [run.step() for _ in range(4)][-1] == last
+        run.reducer.close()
 
 
 def check_all():
     check_both_placements()
     check_room_is_judged_by_whole_steps()
-    check_longer_batch_needs_room_of_its_own()
+    check_a_quarter_stays_free()
 
 
 if __name__ == "__main__":
