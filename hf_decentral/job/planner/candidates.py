@@ -24,16 +24,18 @@ from hf_decentral.job.planner.units import DTYPES
 from hf_decentral.sync.codecs import signs
 from hf_decentral.sync.codecs.gradients.formats import (
     ADAPTER_CHOICES,
-    ADAPTER_PASSES,
+    ADAPTER_WORK,
     AUTO_CHOICES,
     AUTO_FORMAT,
     FORMATS,
+    GPU_WORK,
     GRADIENT_ONLY,
     IDLE,
     MAX_BYTES_SHARE_TO_SUGGEST,
     PLAIN,
     QUANTIZED,
     SPLIT,
+    GpuWork,
     count_messages,
     get_gossip_compatible_averaging,
     is_gradient_format,
@@ -42,6 +44,7 @@ from hf_decentral.sync.codecs.gradients.formats import (
     strip_arguments,
     uses_adapter_format,
 )
+from hf_decentral.sync.codecs.gradients.tiles import GradientChunk
 from hf_decentral.sync.gossip import averaging as methods
 from hf_decentral.sync.gossip.averaging.base import LocalStepInfo, State
 from hf_decentral.sync.gossip.bucket import BucketTransfer, ParameterBuckets
@@ -82,6 +85,7 @@ DECODE_PASSES = 3
 
 # Encoding time of LowBitQuantizer relative to int4, on a CPU. Their decoding times are about equal.
 _LOW_BIT_ENCODE_RATIO = 2.5
+_LAUNCH_SECONDS = 10e-6  # of the host, for one kernel from Python
 
 
 @dataclass(frozen=True)
@@ -198,14 +202,23 @@ def estimate_quantizer_cost(profile: ClusterProfile, fmt: str) -> CompressionCos
     share = _count_payload_share(profile, fmt)
     if known := work.gradient_codings.get(strip_arguments(fmt)) or work.codings.get(fmt):
         return replace(known, payload=share)
-    one_pass = work.local_seconds / STEP_PASSES
     if uses_adapter_format(fmt, find_rank(profile)):
         four_bits = work.gradient_codings.get(AUTO_CHOICES[-1])  # on a CPU, a message takes about as long
-        message = four_bits or CompressionCost(share, *ADAPTER_PASSES).scaled(one_pass)
+        message = four_bits or _time_gpu_work(profile, fmt, ADAPTER_WORK, share)
         return replace(message.scaled(count_messages(fmt)), payload=share)
     if known := work.codings.get(get_gossip_compatible_averaging(fmt)):
         return CompressionCost(share, _LOW_BIT_ENCODE_RATIO * known.before_seconds, known.after_seconds)
-    return CompressionCost(share, *FORMATS[strip_arguments(fmt)].passes).scaled(one_pass)
+    return _time_gpu_work(profile, fmt, GPU_WORK[strip_arguments(fmt)], share)
+
+
+def _time_gpu_work(profile: ClusterProfile, fmt: str, counted: GpuWork, share: float) -> CompressionCost:
+    """Return the seconds to encode one message and to decode one host's, at the optimizer's bandwidth."""
+    seconds_per_byte = profile.work.local_seconds / (STEP_PASSES * torch.float32.itemsize)
+    # Launches are queued while earlier kernels run, so only a small model waits for them.
+    launching = _LAUNCH_SECONDS * counted.launches * len(_plan_chunks(profile, fmt))
+    encoding = max(counted.encode_bytes * seconds_per_byte, launching)
+    decoding = counted.decode_bytes * seconds_per_byte / 2
+    return CompressionCost(share, encoding, decoding).scaled(1 / count_messages(fmt))
 
 
 def _count_payload_share(profile: ClusterProfile, fmt: str) -> float:
@@ -219,9 +232,13 @@ def count_early_messages(profile: ClusterProfile, fmt: str) -> float:
     """Return the bytes that a format sends from a step's start on, over those that the step waits for."""
     if count_messages(fmt) == 1:
         return 0.0
-    layout = profile.workers, profile.is_on_cpu, is_declared_adapter(profile)
-    chunks = plan_gradient_chunks(_find_shapes(profile), fmt, *layout)
+    chunks = _plan_chunks(profile, fmt)
     return sum(chunk.residual_bits for chunk in chunks) / sum(chunk.message_bits for chunk in chunks)
+
+
+def _plan_chunks(profile: ClusterProfile, fmt: str) -> list[GradientChunk]:
+    layout = profile.workers, profile.is_on_cpu, is_declared_adapter(profile)
+    return plan_gradient_chunks(_find_shapes(profile), fmt, *layout)
 
 
 def _find_shapes(profile: ClusterProfile) -> Shapes:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from statistics import median
-from typing import cast
+from typing import Any, cast
 
 import torch
 from torch import Tensor
@@ -15,6 +15,8 @@ from torch import Tensor
 from hf_decentral.job.planner.measured import CompressionCost, Shapes
 from hf_decentral.rounds import Round
 from hf_decentral.sync.codecs.gradients.formats import QUANTIZED, build_format
+from hf_decentral.sync.codecs.gradients.fused import RESIDUAL_DTYPE, fuse
+from hf_decentral.sync.codecs.gradients.tile_table import Tiles
 from hf_decentral.sync.codecs.gradients.tiles import (
     GradientChunk,
     TileFormat,
@@ -238,17 +240,23 @@ def measure_quantizer_costs(
 def _make_quantizer_microbenchmark(chunk: GradientChunk, device: torch.device) -> Workload:
     """Return a function that quantizes and dequantizes a chunk of gradients, and returns the seconds of each.
 
-    The times include copying the gradients in and out.
+    In plain torch, the times include copying the gradients in and out.
     """
     fmt = cast(TileFormat, chunk.format)
     draw = torch.Generator(device).manual_seed(0)
     gradients = torch.randn(chunk.shape, generator=draw, device=device, dtype=torch.float32)
-    residual = torch.zeros_like(gradients)
+    fused = fuse(fmt, *chunk.shape[1:], device)
     quantizer = fmt.make_quantizer(*chunk.shape[1:], device)
-    state = {**fmt.make_state(residual), **({"turn": 0} if fmt.takes_turn else {})}
+    residual = torch.zeros_like(gradients, dtype=RESIDUAL_DTYPE if fused else torch.float32)
+    state: dict[str, Any] = {**fmt.make_state(residual), **({"turn": 0} if fmt.takes_turn else {})}
 
     def run(now: Callable[[], float]) -> tuple[float, ...]:
         began = now()
+        if fused:
+            message = fused.encode(gradients, residual, **state)
+            encoded = now()
+            fused.decode_into(Tiles([gradients]), [message, message], 0.5, 1.0)
+            return encoded - began, (now() - encoded) / 2  # one kernel decodes both hosts' messages
         message = quantizer.encode(gradients.clone(), residual, **state)
         encoded = now()
         gradients.copy_(quantizer.decode(message))

@@ -37,7 +37,8 @@ from hf_decentral.job.planner.measured import ClusterProfile, CompressionCost
 from hf_decentral.job.planner.stream import find_schedule
 from hf_decentral.job.planner.stream_costs import add_stream_waits, build_stream_method
 from hf_decentral.sync.codecs.gradients.formats import (
-    LOOK_AHEAD_PASSES,
+    FUSED_LOOK_AHEAD_BYTES,
+    LOOK_AHEAD_BYTES,
     PLAIN,
     count_hops_between_hosts,
     is_quantized,
@@ -308,7 +309,8 @@ def _adapt_profile(profile: ClusterProfile, candidate: CandidateStrategy) -> Clu
 def _add_look_ahead(profile: ClusterProfile) -> ClusterProfile:
     """Return the cluster with a look-ahead's passes in its optimizer's step."""
     work = profile.work
-    seconds = work.combine_seconds * LOOK_AHEAD_PASSES / COMBINE_PASSES
+    nbytes = LOOK_AHEAD_BYTES if profile.is_on_cpu else FUSED_LOOK_AHEAD_BYTES
+    seconds = work.combine_seconds * nbytes / (COMBINE_PASSES * torch.float32.itemsize)
     return replace(profile, work=replace(work, local_seconds=work.local_seconds + seconds))
 
 

@@ -17,10 +17,12 @@ from hf_decentral.sync.codecs.gradients.tiles import GradientChunk, Shapes, Tile
 from hf_decentral.sync.transport.collectives import CollectiveKind, Steps, WorkerPosition
 from hf_decentral.sync.transport.script_totals import script_collectives
 from hf_decentral.sync.transport.stopwatch import read_clock_after_device_sync
+from hf_decentral.utils.kernel_check import has_triton
 
 _MARKS = 16  # clock readings in a backward pass, each of which waits for the device
-_LARGEST_SAMPLE = 1 << 22  # elements
-_PASSES_OF_SUM = 3  # two reads and a write
+_CPU_SAMPLE = 1 << 22  # elements
+_GPU_SAMPLE = 1 << 24  # a smaller one stays in the cache, and takes hardly longer than its launch
+_BYTES_OF_SUM = 12  # two reads and a write in float32
 
 
 class TimedStep(NamedTuple):
@@ -213,13 +215,15 @@ def measure_work_seconds(
 
 def measure_look_ahead_seconds(numel: int, device: torch.device) -> float:
     """Return the device's time to look ahead in a step of so many weights, from the time of one sum."""
-    weights, offsets = torch.zeros(2, min(numel, _LARGEST_SAMPLE), device=device).unbind()
+    size = min(numel, _CPU_SAMPLE if device.type == "cpu" else _GPU_SAMPLE)
+    weights, offsets = torch.zeros(2, size, dtype=torch.float32, device=device).unbind()
     times = []
     for _ in range(3):
         began = read_clock_after_device_sync(device)
         weights.add_(offsets)
         times.append(read_clock_after_device_sync(device) - began)
-    return min(times) * numel / len(weights) * formats.LOOK_AHEAD_PASSES / _PASSES_OF_SUM
+    nbytes = formats.FUSED_LOOK_AHEAD_BYTES if has_triton(device) else formats.LOOK_AHEAD_BYTES
+    return min(times) * numel / size * nbytes / _BYTES_OF_SUM
 
 
 def sample_shapes(chunks: Sequence[GradientChunk], is_adapter: bool) -> Shapes:

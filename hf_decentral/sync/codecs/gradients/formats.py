@@ -24,10 +24,6 @@ SPLIT = "split"
 """The format that sends most of a gradient during the next step. ``auto`` may choose it too."""
 SPLIT_BYTES_PER_ELEMENT = 6
 """The bytes that ``split`` needs per element: the look-ahead's offset, signs in flight, and a margin."""
-LOOK_AHEAD_PASSES = 22
-"""The memory passes over the weights that a look-ahead adds to a step."""
-ADAPTER_PASSES = 35, 11
-"""As ``GradientFormat.passes``, for each message in the format of an adapter, which is not compiled."""
 AUTO_CHOICES = PLAIN, "bf16", "int8", "int4"
 """The formats among which ``auto`` chooses, the most exact first."""
 DENSE_CHOICES = SPLIT, "subbit(32)"
@@ -46,6 +42,35 @@ IDLE = "-idle"
 _ADAPTER_FORMAT_PATH = ".sync.codecs.gradients.narrow_format.NarrowFormat"
 
 
+class GpuWork(NamedTuple):
+    """What a format costs a GPU with Triton in a step on two hosts. The planner estimates its time from it.
+
+    Attributes:
+        encode_bytes: the bytes of memory that encoding reads and writes for each float32 parameter.
+        decode_bytes: the same for decoding both hosts' messages.
+        launches: the kernels for each chunk.
+    """
+
+    encode_bytes: float
+    decode_bytes: float
+    launches: int
+
+
+GPU_WORK = {
+    "int8": GpuWork(16, 4.5, 5),
+    "int4": GpuWork(16, 4.5, 5),
+    "int2": GpuWork(156, 72, 129),  # in plain torch, like int1
+    "int1": GpuWork(124, 72, 125),
+    SPLIT: GpuWork(32, 4, 14),
+    "subbit": GpuWork(27, 4, 12),
+}
+ADAPTER_WORK = GpuWork(140, 88, 0)
+"""The same for each message in the format of an adapter."""
+FUSED_LOOK_AHEAD_BYTES = 40
+LOOK_AHEAD_BYTES = 88
+"""The bytes that a look-ahead moves in a step for each float32 weight, with Triton and in plain torch."""
+
+
 class GradientFormat(NamedTuple):
     """The properties of one format in which All-Reduce can send gradients, such as ``bf16`` or ``int4``.
 
@@ -53,8 +78,6 @@ class GradientFormat(NamedTuple):
         bits: the nominal bits per element; None for formats that torch's own DDP hooks send.
         gossip_fallback: the format to use instead while a run still gossips, before it switches to
             All-Reduce; None if gossip supports this format.
-        passes: the number of memory passes over the gradients for encoding and for decoding, from which the
-            planner estimates their time.
         compiled_time: the share of its time that the quantizer takes on a CPU once it is compiled, by
             benchmarks/quantizer_cost.py.
         tolerance: the largest relative error that the ``doctor`` command accepts.
@@ -71,7 +94,6 @@ class GradientFormat(NamedTuple):
 
     bits: float | None = None
     gossip_fallback: str | None = None
-    passes: tuple[int, int] = (6, 3)
     compiled_time: float = 1.0
     tolerance: float = 0.15
     look_ahead: float = 0.0
@@ -100,7 +122,6 @@ FORMATS = {
     "int2": GradientFormat(
         2,
         "int4",
-        (39, 9),
         look_ahead=0.5,
         home=".sync.codecs.gradients.low_bit_format.int2",
         adapter_bits=2.3,
@@ -108,7 +129,6 @@ FORMATS = {
     SPLIT: GradientFormat(
         1.2,
         "int4",
-        (22, 5),
         compiled_time=0.8,
         tolerance=0.3,
         look_ahead=1.0,  # most of a gradient is a whole step late
@@ -118,7 +138,6 @@ FORMATS = {
     "int1": GradientFormat(
         1,
         "int4",
-        (31, 9),
         look_ahead=0.5,
         home=".sync.codecs.gradients.low_bit_format.int1",
         adapter_bits=1.3,
@@ -126,7 +145,6 @@ FORMATS = {
     "subbit": GradientFormat(
         0.15,
         "int4",
-        (14, 4),
         look_ahead=0.5,
         home=".sync.codecs.gradients.subbit.build",
         arguments=("k",),
