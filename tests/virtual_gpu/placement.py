@@ -29,18 +29,18 @@ class BusCounter(TorchDispatchMode):
 
     def __init__(self):
         super().__init__()
-        self._bytes = [0, 0]
+        self.nbytes = [0, 0]
 
     def __torch_dispatch__(self, operation, types, args=(), kwargs=None):
         result = operation(*args, **kwargs or {})
         if operation in (torch.ops.aten.copy_.default, torch.ops.aten._to_copy.default):
             source = args[operation is torch.ops.aten.copy_.default]
-            self._bytes[result.is_cpu] += result.nbytes * (source.is_cpu != result.is_cpu)
+            self.nbytes[result.is_cpu] += result.nbytes * (source.is_cpu != result.is_cpu)
         return result
 
     @property
     def per_element(self):
-        return tuple(round(count / NUMEL, 1) for count in self._bytes)
+        return tuple(round(count / NUMEL, 1) for count in self.nbytes)
 
 
 class Run:
