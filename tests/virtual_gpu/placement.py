@@ -15,6 +15,8 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from hf_decentral import QuantizedAllReduce
+from hf_decentral.sync.allreduce import mean, residuals
+from hf_decentral.sync.transport import pinned
 from tests.virtual_gpu.install import CARD, fill_card
 
 GPU = torch.device("cuda", int(os.environ["RANK"]))
@@ -120,10 +122,33 @@ def check_a_quarter_stays_free():
         run.reducer.close()
 
 
+def check_host_memory_counts_the_residuals_dtype():
+    """Check with 7 free bytes for each element, of which a checkpoint takes 4."""
+    free = 7 * NUMEL * int(os.environ["LOCAL_WORLD_SIZE"])
+    for code, has_triton, fits in ("int4", True, True), ("int4", False, False), ("int1", True, False):
+        with (
+            patch.object(pinned, "read_free_host_memory", lambda: free),
+            patch.object(residuals, "has_triton", return_value=has_triton),
+        ):
+            run = Run(code)
+        assert run.step() == ((4, 4) if fits else NOTHING), (code, has_triton)
+        run.reducer.close()
+
+
+@patch.object(mean, "MIN_ELEMENTS_TO_COMPILE", 0)
+def check_only_formats_without_kernels_are_compiled():
+    for code, is_compiled in ("int4", False), ("int1", True):
+        with patch.object(mean.QuantizedReducer, "compile_quantizers") as compile_quantizers:
+            Run(code).reducer.close()
+        assert compile_quantizers.called == is_compiled
+
+
 def check_all():
     check_both_placements()
     check_room_is_judged_by_whole_steps()
     check_a_quarter_stays_free()
+    check_host_memory_counts_the_residuals_dtype()
+    check_only_formats_without_kernels_are_compiled()
 
 
 if __name__ == "__main__":

@@ -223,6 +223,14 @@ def test_residuals_and_queued_chunks_take_little_gpu_memory(python):
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
 
 
+@pytest.mark.ci_cells("2:4")
+@pytest.mark.parametrize("case", ["1:4", "2:4", "1:256", "2:256"])
+def test_a_trainer_on_a_full_gpu_keeps_its_residuals_there_within_the_stock_jobs_peak(case, python, tmp_path):
+    pytest.importorskip("triton")
+    ended = run_on_two_gpus(python, "trainer_memory.py", tmp_path, case)
+    assert not ended.returncode and MARK not in ended.stderr, ended.stderr
+
+
 @pytest.mark.exhaustive
 def test_residuals_of_three_machines_stay_on_gpus_with_room_and_change_no_bit(python):
     ended = run_on_gpus(3, python, "placement.py")

@@ -23,7 +23,7 @@ from tests.virtual_gpu.install import fill_card
 from tests.virtual_gpu.libraries import StepLog, connect
 from tests.virtual_gpu.placement import BusCounter
 
-SIZES = {"hidden_size": 64, "intermediate_size": 256, "vocab_size": 256, "num_hidden_layers": 4}
+SIZES = {"hidden_size": 64, "intermediate_size": 256, "vocab_size": 256, "num_hidden_layers": 2}
 
 
 @contextmanager
@@ -62,8 +62,9 @@ def train(passes, tokens, is_stock, resumes):
     torch.cuda.reset_peak_memory_stats()
     log = BusLog()
     folder = f"{sys.argv[1]}/{is_stock}"
+    # As in a large model, a bucket is a small part of all gradients.
     options = {
-        "max_steps": 4 if resumes else 3, "save_steps": 2, "per_device_train_batch_size": 1,
+        "max_steps": 3, "save_steps": 2, "per_device_train_batch_size": 1,
         "gradient_accumulation_steps": passes, "optim": "adamw_torch_fused", "disable_tqdm": True,
         "ddp_find_unused_parameters": False, "ddp_bucket_cap_mb": 0.05, "report_to": "none",
     }  # fmt: skip
@@ -82,9 +83,6 @@ def train(passes, tokens, is_stock, resumes):
     return max(log.peaks) / model.num_parameters(), max(log.copied) / model.num_parameters()
 
 
-# As in a large model, a bucket and the messages in flight are a small part of all gradients.
-@patch("hf_decentral.sync.codecs.gradients.tiles.SMALLEST_CHUNK", 1)
-@patch("hf_decentral.sync.allreduce.small_models._JOINED_SIZES", {})
 @fill_card()
 def compare(passes, tokens):
     for resumes in False, True:

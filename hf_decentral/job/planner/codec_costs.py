@@ -16,7 +16,6 @@ from hf_decentral.job.planner.measured import CompressionCost, Shapes
 from hf_decentral.rounds import Round
 from hf_decentral.sync.codecs.gradients.formats import QUANTIZED, build_format
 from hf_decentral.sync.codecs.gradients.fused import RESIDUAL_DTYPE, fuse
-from hf_decentral.sync.codecs.gradients.tile_table import Tiles
 from hf_decentral.sync.codecs.gradients.tiles import (
     GradientChunk,
     TileFormat,
@@ -255,7 +254,7 @@ def _make_quantizer_microbenchmark(chunk: GradientChunk, device: torch.device) -
         if fused:
             message = fused.encode(gradients, residual, **state)
             encoded = now()
-            fused.decode_into(Tiles([gradients]), [message, message], 0.5, 1.0)
+            fused.decode_mean(message, message)
             return encoded - began, (now() - encoded) / 2  # one kernel decodes both hosts' messages
         message = quantizer.encode(gradients.clone(), residual, **state)
         encoded = now()

@@ -261,10 +261,11 @@ def _build_quantized_all_reduce_method(profile: ClusterProfile, fmt: str) -> Syn
     once = estimate_quantizer_cost(profile, fmt)
     sizes = count_workers_per_host(profile)
     inside = sizes[0] if len(set(sizes)) == 1 else 1
-    # A worker decodes all sums, and the other hosts' gradients for its own shard.
-    decoded = 1 + 1 / inside - 1 / profile.workers
+    shards = inside if Job.from_profile(profile).is_sharded else 1
+    # Of its shard of the model, a worker decodes all sums, and the other hosts' gradients for its own slice.
+    decoded = 1 / shards + 1 / inside - 1 / profile.workers
     if count_hops_between_hosts(profile.workers // inside) == 1:
-        decoded = 2  # both hosts' gradients
+        decoded = 2 / shards  # both hosts' gradients
     cost = CompressionCost(once.payload, once.before_seconds / inside, decoded * once.after_seconds)
     width = get_parameter_dtype(profile).itemsize
     chunk_bytes = width * choose_chunk_size(round(profile.work.parameter_bytes / width))
@@ -302,15 +303,15 @@ def _adapt_profile(profile: ClusterProfile, candidate: CandidateStrategy) -> Clu
         profile = profile.stretched(link=1 / compute_ring_traffic_factor(job.workers))
     compresses_gradients = candidate.rounds is None and job.machines > 1
     if compresses_gradients and resolve_look_ahead_setting(candidate.averaging, None):
-        profile = _add_look_ahead(profile)
+        profile = _add_look_ahead(profile, min(count_workers_per_host(job)) if job.is_sharded else 1)
     return _replace_model_size_with_sent_bytes(profile, candidate)
 
 
-def _add_look_ahead(profile: ClusterProfile) -> ClusterProfile:
-    """Return the cluster with a look-ahead's passes in its optimizer's step."""
+def _add_look_ahead(profile: ClusterProfile, shards: int) -> ClusterProfile:
+    """Return the cluster with a look-ahead's passes over one shard of the model in its optimizer's step."""
     work = profile.work
     nbytes = LOOK_AHEAD_BYTES if profile.is_on_cpu else FUSED_LOOK_AHEAD_BYTES
-    seconds = work.combine_seconds * nbytes / (COMBINE_PASSES * torch.float32.itemsize)
+    seconds = work.combine_seconds / shards * nbytes / (COMBINE_PASSES * torch.float32.itemsize)
     return replace(profile, work=replace(work, local_seconds=work.local_seconds + seconds))
 
 

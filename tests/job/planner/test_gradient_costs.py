@@ -2,21 +2,28 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import torch
 
 from hf_decentral.errors import SettingsError
+from hf_decentral.job.planner import codec_costs
 from hf_decentral.job.planner.candidates import CandidateStrategy, estimate_quantizer_cost
 from hf_decentral.job.planner.codec_costs import measure_quantizer_costs
 from hf_decentral.job.planner.measured import CompressionCost, read_cluster_file, write_cluster_file
 from hf_decentral.job.planner.plan_settings import PlanSettings
 from hf_decentral.job.planner.planning import plan
-from hf_decentral.job.planner.predict import predict_candidate_performance
+from hf_decentral.job.planner.predict import (
+    build_sync_method,
+    predict_candidate_performance,
+    predict_step_time,
+)
 from hf_decentral.job.planner.prices import validate_steps_to_loss_ratios
 from hf_decentral.sync.allreduce.reduction import QuantizedReducer
-from hf_decentral.sync.codecs.gradients.formats import QUANTIZED, build_format
+from hf_decentral.sync.codecs.gradients.formats import GPU_WORK, QUANTIZED, build_format
 from hf_decentral.sync.transport.collectives import WorkerPosition
 from tests.job.planner.clusters import cluster
 
@@ -55,6 +62,50 @@ def test_measured_costs_reach_the_planner_through_the_file(tmp_path):
     assert all(cost.before_seconds > 0 and cost.after_seconds > 0 for cost in costs.values())
     larger = measured.work.scaled(2)
     assert not larger.shapes and larger.gradient_codings["int1"] == costs["int1"].scaled(2)
+
+
+def test_a_calibration_times_the_kernels_that_a_run_takes(monkeypatch):
+    kernels = Mock()
+    monkeypatch.setattr(codec_costs, "fuse", lambda fmt, *_: kernels if fmt.fused_quantizer else None)
+    measure_quantizer_costs(SHAPES, 2, CPU, 0.01)
+    assert {call.args[1].dtype for call in kernels.encode.call_args_list} == {torch.bfloat16}
+    assert kernels.decode_mean.call_count == kernels.encode.call_count
+
+
+def describe_gpus(params="1B", **flags):
+    settings = PlanSettings(params=params, hosts=2, link="10000gbit", step_seconds=4, step_cv=0, **flags)
+    return settings.load_cluster_profile()[0]
+
+
+def time_quantizing(job, code):
+    method = build_sync_method(job, CandidateStrategy("allreduce", code))
+    messages = 2 if method.early_messages else 1
+    return messages * (method.coding.before_seconds + method.coding.after_seconds)
+
+
+@pytest.mark.parametrize("code", QUANTIZED)
+def test_a_large_model_pays_for_a_formats_bytes_and_a_small_one_for_its_launches(code):
+    large, small, work = describe_gpus(), describe_gpus("3M"), GPU_WORK[code]
+    adam_steps = time_quantizing(large, code) / large.work.local_seconds
+    assert adam_steps == pytest.approx((work.encode_bytes + work.decode_bytes) / 28)
+    chunks = codec_costs.plan_gradient_chunks(codec_costs.guess_transformer_shapes(3e6), code, 2, False)
+    assert time_quantizing(small, code) > 10e-6 * work.launches * len(chunks)
+
+
+def test_a_gpu_quantizes_and_looks_ahead_only_in_its_shard_and_moves_fewer_bytes_than_a_cpu():
+    def count_look_ahead_bytes(job):
+        # These formats differ only in their look-ahead once they cost nothing.
+        free = dict.fromkeys(("int1", "int4"), CompressionCost(0.1))
+        job = replace(job, work=replace(job.work, gradient_codings=free))
+        ahead, plain = (predict_step_time(job, CandidateStrategy("allreduce", code)) for code in free)
+        return 28 * (ahead - plain) / job.work.local_seconds
+
+    alone, sharded = describe_gpus(), describe_gpus(workers_per_host=4, intra_link="nvlink", sharded=True)
+    assert time_quantizing(sharded, "int4") == pytest.approx(time_quantizing(alone, "int4") / 4)
+    on_cpu = replace(alone, about={"backend": "gloo"})
+    assert list(map(count_look_ahead_bytes, (alone, sharded, on_cpu))) == pytest.approx(
+        [40, 10, 88], rel=0.01
+    )
 
 
 def test_vectors_are_not_quantized():
