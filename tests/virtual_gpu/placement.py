@@ -110,7 +110,7 @@ def check_room_is_judged_by_whole_steps():
     assert [run.step() for _ in range(3)] == [(4, 4), (8, 4), NOTHING]
     with fill_card():
         run.reducer.set_format("int8")
-        assert run.step() == NOTHING
+        assert [run.step() for _ in range(2)] == [MOVE, NOTHING]  # int4's residuals are sent once
     run.reducer.close()
 
 

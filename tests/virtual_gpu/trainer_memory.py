@@ -62,7 +62,6 @@ def train(passes, tokens, is_stock, resumes):
     torch.cuda.reset_peak_memory_stats()
     log = BusLog()
     folder = f"{sys.argv[1]}/{is_stock}"
-    # As in a large model, a bucket is a small part of all gradients.
     options = {
         "max_steps": 3, "save_steps": 2, "per_device_train_batch_size": 1,
         "gradient_accumulation_steps": passes, "optim": "adamw_torch_fused", "disable_tqdm": True,
@@ -83,6 +82,9 @@ def train(passes, tokens, is_stock, resumes):
     return max(log.peaks) / model.num_parameters(), max(log.copied) / model.num_parameters()
 
 
+# As in a large model, a bucket and a chunk are a small part of all gradients.
+@patch("hf_decentral.sync.codecs.gradients.tiles.SMALLEST_CHUNK", 1 << 15)
+@patch("hf_decentral.sync.allreduce.small_models._JOINED_SIZES", {})
 @fill_card()
 def compare(passes, tokens):
     for resumes in False, True:

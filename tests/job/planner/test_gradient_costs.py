@@ -73,7 +73,7 @@ def test_a_calibration_times_the_kernels_that_a_run_takes(monkeypatch):
 
 
 def describe_gpus(params="1B", **flags):
-    settings = PlanSettings(params=params, hosts=2, link="10000gbit", step_seconds=4, step_cv=0, **flags)
+    settings = PlanSettings(params=params, hosts=2, link="3000gbit", step_seconds=4, step_cv=0, **flags)
     return settings.load_cluster_profile()[0]
 
 
@@ -103,7 +103,8 @@ def test_a_gpu_quantizes_and_looks_ahead_only_in_its_shard_and_moves_fewer_bytes
     alone, sharded = describe_gpus(), describe_gpus(workers_per_host=4, intra_link="nvlink", sharded=True)
     assert time_quantizing(sharded, "int4") == pytest.approx(time_quantizing(alone, "int4") / 4)
     on_cpu = replace(alone, about={"backend": "gloo"})
-    assert list(map(count_look_ahead_bytes, (alone, sharded, on_cpu))) == pytest.approx(
+    counted = [count_look_ahead_bytes(job) for job in (alone, sharded, on_cpu)]
+    assert counted == pytest.approx(
         [40, 10, 88], rel=0.01
     )
 
