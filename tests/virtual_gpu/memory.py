@@ -19,6 +19,7 @@ from hf_decentral.job.elastic.gradient_mean import GradientAverager, ScalarsSent
 from hf_decentral.job.elastic.group import HostGroup
 from hf_decentral.sync.allreduce.choice import RunConditions
 from hf_decentral.sync.allreduce.reduction import QuantizedReducer
+from hf_decentral.sync.allreduce.small_models import ChunkOptions
 from hf_decentral.sync.codecs.gradients import tiles
 from hf_decentral.sync.codecs.gradients.formats import build_format
 from hf_decentral.sync.transport import collectives, pinned
@@ -35,8 +36,8 @@ def simulate(code: str, hosts: int, offloads: bool) -> list[object]:
     """Return the means and residuals of some steps, with a resume and an overflow."""
     torch.manual_seed(0)
     positions, seen = [collectives.WorkerPosition(k, hosts) for k in range(hosts)], []
-    room = 0 if offloads else torch.inf
-    workers = [QuantizedReducer({"w": (256, 256)}, build_format(code), p, GPU, room=room) for p in positions]
+    fmt, options = build_format(code), ChunkOptions(room=0 if offloads else torch.inf)
+    workers = [QuantizedReducer({"w": (256, 256)}, fmt, p, GPU, options=options) for p in positions]
     for scale in (1, 1, torch.inf, 1):
         gradients = torch.randn(hosts, 256 * 256, device=GPU) * scale
         pairs = zip(workers, gradients, strict=True)

@@ -23,7 +23,7 @@ from tests.virtual_gpu.install import fill_card
 from tests.virtual_gpu.libraries import StepLog, connect
 from tests.virtual_gpu.placement import BusCounter
 
-SIZES = {"hidden_size": 64, "intermediate_size": 256, "vocab_size": 256, "num_hidden_layers": 2}
+SIZES = {"hidden_size": 64, "intermediate_size": 256, "vocab_size": 256, "num_hidden_layers": 3}
 
 
 @contextmanager

@@ -352,7 +352,7 @@ class FormatChooser:
         if not self._like.is_cuda:
             return True
         itemsize = get_residual_itemsize(fmt, self._like.device)
-        if itemsize <= self.reducers[0].room and not formats.is_quantized(self.timed):
+        if itemsize <= self.reducers[0].options.room and not formats.is_quantized(self.timed):
             needed += self._numel * itemsize / self.position.workers_per_host  # not in the peak so far
         return needed <= read_spare_gpu_bytes(self._like.device, MEMORY_MARGIN)
 
@@ -360,7 +360,7 @@ class FormatChooser:
         device = self._like.device
         itemsize = get_residual_itemsize(fmt, device)
         inside = self.position.workers_per_host
-        if device.type != "cuda" or self.reducers[0].room < math.inf:
+        if device.type != "cuda" or self.reducers[0].options.room < math.inf:
             return fits_host_memory(self._numel, itemsize, inside)
         needed = self._numel * (itemsize / inside + torch.float32.itemsize)  # with the copy for a checkpoint
         return needed <= read_spare_gpu_bytes(device, 0.0)

@@ -96,7 +96,7 @@ class HostMean:
         # The format of the steps that are timed for a choice. Under auto it follows the link.
         self._initial = formats.PLAIN if averaging == formats.AUTO_FORMAT else averaging
         self._has_memory_for_residuals = True
-        self._room = math.inf  # see QuantizedReducer
+        self._room = math.inf  # see ChunkOptions
         self._saved_bytes = 0  # per parameter, compared with the stock job
         self._steps = 0  # of an optimizer, since the room was set
         self._is_new_step = False
@@ -245,13 +245,11 @@ class HostMean:
         (shapes, device, numel) = self._plans[unit]
         position = self._runner.position
         splits = not self._in_order and not unit  # FSDP2 hands over all of a unit at once
-        options = ChunkOptions(splits, self._may_have_cpu_peers)
+        options = ChunkOptions(splits, self._may_have_cpu_peers, self._room)
         self.reducers.pop(unit, None)  # frees its residuals first
         self._sent_residuals.discard(unit)
         self._reserve_solver_handles(device)
-        reducer = QuantizedReducer(
-            shapes, self._format, position, device, numel, self._dtype, options, self._room
-        )
+        reducer = QuantizedReducer(shapes, self._format, position, device, numel, self._dtype, options)
         self.reducers[unit] = reducer
         if self._should_compile(unit, self.averaging):
             reducer.compile_quantizers()

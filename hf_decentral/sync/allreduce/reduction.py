@@ -72,9 +72,7 @@ class QuantizedReducer:
         numel: the full model's number of gradient elements, which sets the chunk size; by default the
             total of ``shapes``.
         dtype: what unquantized chunks are sent in between hosts.
-        options: whether chunks may be split or joined.
-        room: the bytes that a GPU has for each element of a residual. Wider residuals are offloaded to the
-            host, which also gets the copies for checkpoints. Without a limit, nothing goes to the host.
+        options: whether chunks may be split or joined, and the GPU's room for their residuals.
 
     Attributes:
         chunks: what the gradients are split into; each chunk is sent as one message.
@@ -93,7 +91,6 @@ class QuantizedReducer:
         numel: int | None = None,
         dtype: torch.dtype = torch.float32,
         options: ChunkOptions = _DEFAULT_OPTIONS,
-        room: float = math.inf,
     ) -> None:
         self.sizes = {name: math.prod(shape) for name, shape in shapes.items()}
         if fmt and position.hosts > 1 and not fmt.runs_on(device):
@@ -123,8 +120,7 @@ class QuantizedReducer:
             for chunk, quantizer in self._quantizers.items()
             if isinstance(quantizer, FusedQuantizer)
         }
-        self.room = room
-        self._state_device = device if room == math.inf else torch.device("cpu")
+        self._state_device = device if options.room == math.inf else torch.device("cpu")
         self._residuals = {p: self._make_residual(p) for p in self._quantizers}
         self._states = {p: self._make_state(p) for p in self._quantizers}  # each [hosts, tiles, ...]
         self._residual_chunks = adapter_residuals.join_residual_chunks(self.chunks)
@@ -144,7 +140,7 @@ class QuantizedReducer:
         shape = (self._position.hosts, chunk.shape[0] // self._workers, *chunk.shape[1:])
         is_fused = isinstance(self._quantizers[chunk], FusedQuantizer)
         like = self.checksum.to(RESIDUAL_DTYPE) if is_fused else self.checksum
-        if like.itemsize > self.room:
+        if like.itemsize > self.options.room:
             return OffloadedResidual(shape, like)
         return Residual(like.new_zeros(shape))
 
@@ -298,7 +294,7 @@ class QuantizedReducer:
 
     def widen_room(self, room: float) -> None:
         """Move the offloaded residuals that fit a larger ``room`` to the GPU, with no chunk in flight."""
-        self.room = room
+        self.options = self.options._replace(room=room)
         for chunk, residual in self._residuals.items():
             if isinstance(residual, OffloadedResidual) and residual.itemsize <= room:
                 self._residuals[chunk] = Residual(residual.read())

@@ -28,10 +28,13 @@ class ChunkOptions(NamedTuple):
         splits_last_chunks: send a small model's last gradients in smaller chunks.
         may_have_cpu_peers: whether another worker may train on a CPU. Chunks are then joined only as a CPU
             joins them, since all workers must send the same messages.
+        room: the bytes that a GPU has for each element of a residual. Wider residuals are offloaded to the
+            host, which also gets the copies for checkpoints. Without a limit, nothing goes to the host.
     """
 
     splits_last_chunks: bool = False
     may_have_cpu_peers: bool = False
+    room: float = math.inf
 
 
 def join_small_chunks(chunks: list[GradientChunk], workers: int) -> list[GradientChunk]:

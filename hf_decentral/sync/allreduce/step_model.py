@@ -195,7 +195,7 @@ def measure_work_seconds(
     (fmt, dtype) = build_wire_format(averaging)
     draw = torch.Generator(device).manual_seed(0)
     options = reducers[0].options._replace(splits_last_chunks=False)
-    sample = QuantizedReducer(shapes, fmt, position, device, numel, dtype, options, reducers[0].room)
+    sample = QuantizedReducer(shapes, fmt, position, device, numel, dtype, options)
     gradients = {
         name: torch.randn(size, generator=draw, dtype=torch.float32, device=device)
         for name, size in sample.sizes.items()

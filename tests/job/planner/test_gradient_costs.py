@@ -104,9 +104,7 @@ def test_a_gpu_quantizes_and_looks_ahead_only_in_its_shard_and_moves_fewer_bytes
     assert time_quantizing(sharded, "int4") == pytest.approx(time_quantizing(alone, "int4") / 4)
     on_cpu = replace(alone, about={"backend": "gloo"})
     counted = [count_look_ahead_bytes(job) for job in (alone, sharded, on_cpu)]
-    assert counted == pytest.approx(
-        [40, 10, 88], rel=0.01
-    )
+    assert counted == pytest.approx([40, 10, 88], rel=0.01)
 
 
 def test_vectors_are_not_quantized():

@@ -15,7 +15,7 @@ from hf_decentral import decentralize, gossip
 from hf_decentral.errors import LaunchError
 from hf_decentral.sync.allreduce import mean, residuals
 from hf_decentral.sync.allreduce.hooks import QuantizedAllReduce
-from hf_decentral.sync.allreduce.reduction import QuantizedReducer
+from hf_decentral.sync.allreduce.small_models import ChunkOptions
 from hf_decentral.sync.codecs.gradients import tiles
 from hf_decentral.sync.gossip import attach
 from hf_decentral.sync.gossip import step as gossip_step
@@ -117,7 +117,7 @@ def offloading_gpu():
 
     with (
         stand_in_gpu() as gpu,
-        patch.object(mean, "QuantizedReducer", lambda *args: QuantizedReducer(*args[:-1], room=0)),
+        patch.object(mean, "ChunkOptions", lambda splits, peers, _: ChunkOptions(splits, peers, room=0)),
         patch.object(pinned, "allocate_on_host", lambda shape, dtype, **_: torch.empty(shape, dtype=dtype)),
         patch.object(PinnedTensor, "write", write_slowly),
     ):
