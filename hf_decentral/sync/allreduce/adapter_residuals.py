@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from hf_decentral.sync.allreduce import hops
-from hf_decentral.sync.allreduce.residuals import SPIKE, Residual
+from hf_decentral.sync.allreduce.residuals import Residual
 from hf_decentral.sync.codecs.gradients.formats import count_hops_between_hosts
 from hf_decentral.sync.codecs.gradients.narrow import NarrowQuantizer, WithResiduals
 from hf_decentral.sync.codecs.gradients.narrow_format import NarrowFormat
@@ -88,4 +88,4 @@ def list_messages(
     for gathered in (gradients, residuals):
         by_worker = torch.unflatten(gathered, 0, (position.workers_per_host, senders, -1))
         messages += [message.flatten(0, -2) for message in by_worker.unbind(1)]
-    return WithResiduals(messages, SPIKE)
+    return WithResiduals(messages)

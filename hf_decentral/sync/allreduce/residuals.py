@@ -23,8 +23,6 @@ from hf_decentral.sync.transport.collectives import WorkerPosition
 from hf_decentral.sync.transport.pinned import PinnedTensor, has_free_host_memory
 from hf_decentral.utils.kernel_check import has_triton
 
-SPIKE = 16
-"""A residual's message is not applied after a gradient so many times as large as the next."""
 # Where shards are scattered, this host's and the last one swap places, so that those to send form one tensor.
 OTHER_SHARDS = slice(-1)
 OWN_SHARD = slice(-1, None)

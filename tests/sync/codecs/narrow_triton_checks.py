@@ -101,8 +101,8 @@ def check_tiles(widths, is_tall, rank, columns):
     twin.quantizer.encode_residual(before)
     assert (ours.residual.float().norm(dim=(1, 2)) < 1.05 * before.norm(dim=(1, 2))).all()
 
-    lists = [[message], [message, expected], [alone, early, message], WithResiduals([message, early], 16)]
-    lists.append(WithResiduals([message, early.flip(0), early, alone], 16))
+    lists = [[message], [message, expected], [alone, early, message], WithResiduals([message, early])]
+    lists.append(WithResiduals([message, early.flip(0), early, alone]))
     for messages, weight in zip(lists, (1.0, 0.5, 1 / 3, 1 / 6, 0.25), strict=True):
         assert have_equal_bits(*(own.quantizer.decode_sum(messages, weight) for own in (ours, twin)))
 

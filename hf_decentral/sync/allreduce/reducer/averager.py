@@ -77,6 +77,7 @@ class BucketAverager:
         self.parameters = AveragedParameters(model, run)
         self.has_averaged = False
         self.frees_buckets = False
+        self._divides_first_bucket = False
         self.passes = 0
         self._is_reordered = False  # since the last pass began
         self._step = 1
@@ -90,7 +91,14 @@ class BucketAverager:
         Gradients and buckets then take one copy of the weights less than under DDP, at any time of a step.
         """
         self.frees_buckets = True
-        self._build_buckets()
+
+    def divide_first_bucket(self) -> None:
+        """Begin with several buckets, if they are freed. DDP's one for all would be allocated beside all
+        activations, but only that one rounds a plain mean as the stock job does. Collective.
+        """
+        if self.frees_buckets and not self.has_averaged and not self._divides_first_bucket:
+            self._divides_first_bucket = True
+            self._build_buckets()
 
     def free_first_buckets(self) -> None:
         """Move the gradients into the reordered buckets, so that the first pass's buckets can be freed."""
@@ -232,8 +240,7 @@ class BucketAverager:
     def _build_buckets(self) -> None:
         self._needs_order = self._layout.follows_arrivals
         params = list(self.parameters.agreed.values())
-        # DDP begins with one bucket for all, which would be allocated beside all activations.
-        is_single = self._layout.follows_arrivals and not self.frees_buckets
+        is_single = self._layout.follows_arrivals and not self._divides_first_bucket
         self._set_buckets(self._layout.build_first_buckets(params, is_single))
 
     def _order_buckets(self, reached: list[int]) -> None:

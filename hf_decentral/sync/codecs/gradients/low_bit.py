@@ -26,6 +26,7 @@ SMALLEST_ROW = 2.0**-70
 SMALLEST_COLUMN = 2.0**-30
 _SMALLEST_UNIT = 2.0**-24
 SPIKE = 5.0  # a gradient this many times as large as the next one
+LATE_SPIKE = 16.0  # the same, after which a message with the residual alone is not applied
 HARMLESS = 0.25  # a residual up to this share of the gradient's norm
 
 

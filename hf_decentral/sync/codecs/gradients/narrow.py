@@ -57,12 +57,8 @@ class WithResiduals(list[Tensor]):
     """The senders' messages of gradients, and then of residuals.
 
     A residual far larger than its gradient would undo the clipping of a spike. So a tile of it decodes to
-    zero if its largest gain is over ``spike`` times the gradient's. All workers decide by the same bytes.
+    zero if its largest gain is over ``LATE_SPIKE`` times the gradient's. All workers decide alike.
     """
-
-    def __init__(self, messages: Sequence[Tensor], spike: float) -> None:
-        super().__init__(messages)
-        self.spike = spike
 
 
 class NarrowQuantizer:
@@ -135,7 +131,7 @@ class NarrowQuantizer:
         joined = torch.cat(list(messages))
         if isinstance(messages, WithResiduals):
             late, early = self.view_scales(joined).chunk(2)
-            early.masked_fill_(early[:, -1:] > messages.spike * late[:, -1:], 0)
+            early.masked_fill_(early[:, -1:] > low_bit.LATE_SPIKE * late[:, -1:], 0)
         fields = self._unpack(joined, weight if is_power_of_two else 1.0)
         count = len(messages[0])
         bases, digits, gains = (torch.unflatten(field, 0, (-1, count)) for field in fields)

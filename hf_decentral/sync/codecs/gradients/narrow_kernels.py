@@ -33,6 +33,7 @@ from hf_decentral.sync.codecs.gradients.narrow_format import LONGEST_TILE, Narro
 from hf_decentral.sync.codecs.gradients.tile_table import Tiles
 
 _SPIKE = tl.constexpr(low_bit.SPIKE)
+_LATE_SPIKE = tl.constexpr(low_bit.LATE_SPIKE)
 _HARMLESS = tl.constexpr(low_bit.HARMLESS)
 _OCTAVES = tl.constexpr(narrow.OCTAVES)
 _GAIN_UNIT = tl.constexpr(1 << narrow.GAIN_MANTISSA)
@@ -94,15 +95,11 @@ class FusedNarrowQuantizer(FusedQuantizer):
     ) -> None:
         """Write ``factor`` times the sum of one to four messages, each decoded with ``weight``."""
         count = len(messages)
-        senders = count
-        spike = 0.0
-        if isinstance(messages, narrow.WithResiduals):
-            senders = count // 2
-            spike = messages.spike
+        senders = count // 2 if isinstance(messages, narrow.WithResiduals) else count
         received = [message.contiguous() for message in messages]
         received += received[:1] * (4 - count)  # the kernel has four pointers
         grid = len(received[0]), math.ceil(self._columns / self._options["BLOCK"])
-        factors = float(spike), float(weight), float(factor)
+        factors = float(weight), float(factor)
         with torch.cuda.device_of(received[0]):  # type: ignore[no-untyped-call]
             decode_blocks[grid](
                 *self._list_arguments(target), *received, count, senders, *factors, checksum, **self._options
@@ -448,7 +445,6 @@ def decode_blocks(
     fourth: tl.tensor,
     count: tl.tensor,
     senders: tl.tensor,
-    spike: tl.tensor,
     weight: tl.tensor,
     factor: tl.tensor,
     checksum: tl.tensor,
@@ -469,7 +465,7 @@ def decode_blocks(
         sizes = tl.arange(0, 8)
         flag_overflow(checksum, load_scales(message, sizes, sizes < gain_sizes))
         late = tl.where(k % senders == 0, first, second) + offset
-        limit = spike * load_scales(late, gain_sizes - 1, k >= senders)
+        limit = _LATE_SPIKE * load_scales(late, gain_sizes - 1, k >= senders)
         is_spike = (k >= senders) & (load_scales(message, gain_sizes - 1, k >= senders) > limit)
         total += tl.where(is_spike, 0.0, _decode_block(message, layout, left, SIDE, BLOCK))
     view = _locate(values, table, addresses, has_table, rank, width, is_tall)

@@ -25,8 +25,6 @@ from hf_decentral.sync.codecs.gradients.tiles import (
     TileQuantizer,
 )
 
-LATE_SPIKE = 16
-"""A residual's message is not applied after a gradient so many times as large as the next."""
 _FLAG_BYTES = 4  # a message is a whole number of int32 values
 _SIGN_BIT = -(2**31)  # of a float32, as an int32
 
@@ -74,7 +72,7 @@ class SplitQuantizer(SubBitQuantizer):
             return self._encode(tiles, residual, norms, basis, turn)
         # DDP discards the mean of an unused parameter, and the rest of a spike would undo its clipping.
         tile_norms = low_bit.compute_tile_norms(tiles)
-        is_applied = (LATE_SPIKE * tile_norms > norms).flatten(1)
+        is_applied = (low_bit.LATE_SPIKE * tile_norms > norms).flatten(1)
         self.add_signs_(residual, signs, -is_applied.float())
         message = self._encode(tiles, residual, norms, basis, turn, tile_norms)
         view_flags(message).copy_(is_applied)

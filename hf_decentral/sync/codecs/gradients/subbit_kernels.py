@@ -11,7 +11,7 @@ from __future__ import annotations
 import triton
 import triton.language as tl
 
-from hf_decentral.sync.codecs.gradients import low_bit, split, subbit
+from hf_decentral.sync.codecs.gradients import low_bit, subbit
 from hf_decentral.sync.codecs.gradients.kernel_parts import (
     SMALLEST_DOT,
     flag_overflow,
@@ -29,7 +29,7 @@ _SMALLEST_ROW = tl.constexpr(low_bit.SMALLEST_ROW)
 _SMALLEST_COLUMN = tl.constexpr(low_bit.SMALLEST_COLUMN)
 _SPIKE = tl.constexpr(low_bit.SPIKE)
 _HARMLESS = tl.constexpr(low_bit.HARMLESS)
-_LATE_SPIKE = tl.constexpr(split.LATE_SPIKE)
+_LATE_SPIKE = tl.constexpr(low_bit.LATE_SPIKE)
 _SMALLEST_LEFT = tl.constexpr(subbit.SMALLEST_LEFT)
 _SMALLEST_RIGHT = tl.constexpr(subbit.SMALLEST_RIGHT)
 _LARGEST_FACTOR = tl.constexpr(subbit.LARGEST_FACTOR)

@@ -29,8 +29,8 @@ _CHUNKS_PER_MODEL = 11  # chunks per model: more would overlap better with backw
 SMALLEST_CHUNK = 1 << 18  # elements
 _LARGEST_CHUNK = 1 << 25  # elements; this bound limits temporary memory
 LARGEST_ON_CPU = 1 << 20  # no launches to save there, and large temporaries cause page faults
-# An adapter's chunk takes over 150 kernels, so there are few. Each has this share of the unsent matrices of
-# its shape. They shrink, since the last ones are ready only when backward ends.
+# An adapter's chunk takes over 150 kernels in plain torch, so there are few. Each has this share of the
+# unsent matrices of its shape. They shrink, since the last ones are ready only when backward ends.
 _SHARES_OF_REST = 0.3, 0.37, 0.47, 0.6, 1.0
 _ADAPTER_CHUNK = 1 << 20  # elements, on average; a small adapter gets only the last shares
 LARGEST_ENLARGED = 1 << 22  # elements up to which an adapter's messages grow to save kernels
