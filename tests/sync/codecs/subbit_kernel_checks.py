@@ -153,7 +153,7 @@ def count_a_steps_work():
     shapes = {name: tuple(weight.shape) for name, weight in reversed(list(model.named_parameters()))}
     longest = torch.empty(max(map(math.prod, shapes.values())))
     gradients = {name: longest[: math.prod(shape)] for name, shape in shapes.items()}
-    for code, most_bytes in ("subbit", 35), ("split", 43):
+    for code, nbytes, expected_launches in ("subbit", 34, 314), ("split", 43, 368):
         with patch.object(FusedSubBitQuantizer, "matches_twin", lambda _: True):
             small = build_reducer(code, WorkerPosition(0, 2), True, {"w": (256, 512)})
             with (
@@ -164,13 +164,11 @@ def count_a_steps_work():
                 large = build_reducer(code, WorkerPosition(0, 2), True, shapes)
         with count_work() as work:
             run_step(small, {"w": torch.randn(256 * 512)})
-        print(code, {name: round(count / (256 * 512), 1) for name, count in work.bytes.items()})
-        assert work.bytes.total() / (256 * 512) < most_bytes
+        assert round(work.bytes.total() / (256 * 512)) == nbytes, work.bytes
         with count_work(executes=False) as work:
             run_step(large, gradients)
         launches = work.launches - work.operations["cat"]  # with which the test echoes the messages
-        print(code, launches, "launches", work.operations)
-        assert launches + 6 <= 400  # with those of the look-ahead
+        assert launches == expected_launches, work.operations
 
 
 def make_small_state(reducer, chunk):

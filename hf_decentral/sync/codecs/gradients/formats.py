@@ -57,14 +57,14 @@ class GpuWork(NamedTuple):
 
 
 GPU_WORK = {
-    "int8": GpuWork(16, 4.5, 5),
-    "int4": GpuWork(16, 4.5, 5),
+    "int8": GpuWork(16, 6.5, 4),
+    "int4": GpuWork(15, 6.5, 4),
     "int2": GpuWork(156, 72, 129),  # in plain torch, like int1
     "int1": GpuWork(124, 72, 125),
-    SPLIT: GpuWork(32, 4, 14),
-    "subbit": GpuWork(27, 4, 12),
+    SPLIT: GpuWork(36, 6.5, 13),
+    "subbit": GpuWork(30, 4.5, 11),
 }
-ADAPTER_WORK = GpuWork(140, 88, 0)
+ADAPTER_WORK = GpuWork(31, 4.5, 2)
 """The same for each message in the format of an adapter."""
 FUSED_LOOK_AHEAD_BYTES = 40
 LOOK_AHEAD_BYTES = 88
