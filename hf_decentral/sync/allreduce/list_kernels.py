@@ -26,7 +26,7 @@ def launch(
     grid = len(rows), min(math.ceil(longest / _BLOCK), _MOST_PROGRAMS)
     like = tensors[0].new_empty(1)
     with torch.cuda.device_of(table):  # type: ignore[no-untyped-call]
-        update_tensors[grid](like, table, condition, float(share), update, _BLOCK)
+        update_tensors[grid](like, table, condition, float(share), update, _BLOCK, enable_fp_fusion=False)
 
 
 @triton.jit

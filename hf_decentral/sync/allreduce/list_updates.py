@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from functools import cache
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -25,8 +26,7 @@ _LARGEST_JOINED = 2**20  # elements; to copy more takes a GPU longer than a kern
 
 def subtract_offsets(params: list[Tensor], buffers: list[Tensor], is_step_taken: Tensor | None) -> None:
     """Subtract the offsets in ``buffers`` from the parameters, and copy the result into ``buffers``."""
-    if not _run_in_triton("subtract", params, buffers, is_step_taken):
-        _subtract_offsets(params, buffers, is_step_taken)
+    _run("subtract", params, buffers, is_step_taken)
 
 
 def extrapolate(
@@ -39,68 +39,82 @@ def extrapolate(
     Infinite weights, such as a CRF's forbidden transitions, get the offset 0 in place of NaN.
     As in Knuth's 2Sum, subtracting such an offset and adding it again are both exact.
     """
-    update = "extrapolate_and_return" if returns else "extrapolate"
-    if share in _EXACT_SHARES and _run_in_triton(update, params, buffers, is_step_taken, share):
-        return
-    _extrapolate(params, buffers, is_step_taken, share)
-    if returns:
-        torch._foreach_sub_(params, buffers)
+    run = _run if share in _EXACT_SHARES else _run_twin
+    run("extrapolate_and_return" if returns else "extrapolate", params, buffers, is_step_taken, share)
 
 
 def shift(params: list[Tensor], offsets: list[Tensor], sign: int) -> None:
     """Add the offsets to the parameters, or with a ``sign`` of -1 subtract them."""
-    if not _run_in_triton("shift", params, offsets, None, sign):
-        torch._foreach_add_(params, offsets, alpha=sign)
+    _run("shift", params, offsets, None, sign)
 
 
 def zero_if(tensors: list[Tensor], condition: Tensor) -> None:
     """Zero contiguous tensors of any floating dtypes, if a boolean scalar on their device is true."""
-    words = [x.view(-1).view(torch.bfloat16) for x in tensors]
-    if words and not _run_in_triton("zero", words, words, condition):
-        for x in tensors:
-            x.masked_fill_(condition, 0.0)
+    if tensors and has_triton(tensors[0].device):
+        tensors = [x.view(-1).view(torch.bfloat16) for x in tensors]  # a launch takes one dtype
+    if tensors:
+        _run("zero", tensors, tensors, condition)
 
 
-def _run_in_triton(
+def _run(
     update: str, tensors: list[Tensor], buffers: list[Tensor], condition: Tensor | None, share: float = 0.0
-) -> bool:
-    """Return False, and change nothing, where the update needs plain torch."""
+) -> None:
+    """Run an update in Triton's kernel where that can, and otherwise in plain torch."""
     device = tensors[0].device
     dtype = tensors[0].dtype
-    if dtype not in _TRITON_DTYPES or not _has_checked_kernel(device, dtype):
-        return False
-    # The kernel checks no address.
-    for x, buffer in zip(tensors, buffers, strict=True):
-        is_plain = type(x) is Tensor and type(buffer) is Tensor and x.layout == torch.strided
-        is_alike = (buffer.shape, buffer.dtype, buffer.device) == (x.shape, dtype, device)
-        if not (is_plain and is_alike and x.is_contiguous() and buffer.is_contiguous()):
-            return False
+    has_kernel = dtype in _TRITON_DTYPES and _has_checked_kernel(update, device, dtype, condition is not None)
+    if not (has_kernel and _are_plain(tensors, buffers)):
+        _run_twin(update, tensors, buffers, condition, share)
+        return
     from hf_decentral.sync.allreduce.list_kernels import launch  # which loads Triton
 
     launch(update, tensors, buffers, None if condition is None else condition.to(device), share)
     torch.autograd.graph.increment_version(tensors)  # as torch's own operations would
+
+
+def _are_plain(tensors: list[Tensor], buffers: list[Tensor]) -> bool:
+    """Return whether the kernel, which checks no address, can walk through each pair."""
+    for x, buffer in zip(tensors, buffers, strict=True):
+        is_plain = type(x) is Tensor and type(buffer) is Tensor and x.layout == torch.strided
+        is_alike = (buffer.shape, buffer.dtype, buffer.device) == (x.shape, x.dtype, x.device)
+        if not (is_plain and is_alike and x.is_contiguous() and buffer.is_contiguous()):
+            return False
     return True
 
 
 @cache
-def _has_checked_kernel(device: torch.device, dtype: torch.dtype) -> bool:
+def _has_checked_kernel(update: str, device: torch.device, dtype: torch.dtype, has_condition: bool) -> bool:
     def matches_twin() -> bool:
         from hf_decentral.sync.allreduce.list_kernels import launch
 
         draw = torch.Generator(device).manual_seed(0)
         values = torch.randn(2, 5000, generator=draw, dtype=dtype, device=device)
         expected = values.clone()
-        fused = [values[0]], [values[1]]
-        plain = [expected[0]], [expected[1]]
-        launch("extrapolate", *fused, None, 0.5)
-        _extrapolate(*plain, None, 0.5)
-        are_offsets_equal = torch.equal(values, expected)
-        launch("subtract", *fused, None)
-        _subtract_offsets(*plain, None)
-        return are_offsets_equal and torch.equal(values, expected)
+        for condition in torch.tensor([False, True], device=device) if has_condition else [None]:
+            launch(update, [values[0]], [values[1]], condition, 0.5)
+            _run_twin(update, [expected[0]], [expected[1]], condition, 0.5)
+            if not torch.equal(values, expected):
+                return False
+        return True
 
     fallback = "Offsets and residuals are updated without Triton"
     return has_triton(device) and passes_check(matches_twin, device, failures, fallback)
+
+
+def _run_twin(
+    update: str, tensors: list[Tensor], buffers: list[Tensor], condition: Any, share: float = 0.0
+) -> None:
+    if update == "zero":
+        for x in tensors:
+            x.masked_fill_(condition, 0.0)
+    elif update == "shift":
+        torch._foreach_add_(tensors, buffers, alpha=share)
+    elif update == "subtract":
+        _subtract_offsets(tensors, buffers, condition)
+    else:
+        _extrapolate(tensors, buffers, condition, share)
+        if update == "extrapolate_and_return":
+            torch._foreach_sub_(tensors, buffers)
 
 
 def _subtract_offsets(params: list[Tensor], buffers: list[Tensor], is_step_taken: Tensor | None) -> None:

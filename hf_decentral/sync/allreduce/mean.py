@@ -51,6 +51,7 @@ MIN_ELEMENTS_TO_COMPILE = 1 << 25  # gradient elements per process; with fewer, 
 _BREAK_EVEN_ELEMENTS = {"cpu": 1e10, "cuda": 1e11}
 # Per parameter. Freed buckets save 2 bytes or 4, and plain torch's temporaries need the other 2.
 _BYTES_OF_FREED_BUCKETS = 2
+_BYTES_LEFT_FREE = 1
 _STEPS_BEFORE_PLACING = 2  # the first allocates the optimizer's state only at its end
 _WITHOUT_RESIDUALS = "bf16"
 _FALLBACK = formats.AUTO_CHOICES[-1]  # it keeps zeros, and sends next to nothing late
@@ -66,8 +67,8 @@ class HostMean:
 
     A *unit* is a set of gradients that are planned together: a full model, named "", or a module of FSDP2.
 
-    A GPU keeps its residuals from the start if freed buckets have made room for them, or if the host has
-    none. Otherwise they are offloaded, and move to the GPU for good if the first steps leave ample memory.
+    A GPU's residuals begin in the host's memory, if they fit there. They move to the GPU for good if the
+    first steps leave ample memory, or the memory that freed buckets have saved.
 
     Args:
         averaging: the gradient format between hosts.
@@ -164,7 +165,7 @@ class HostMean:
         fmt, _ = build_wire_format(self.averaging)
         fits_host = fits_host_memory(numel, get_residual_itemsize(fmt, device), inside)
         may_offload = fits_host and device.type == "cuda"
-        self._room = self._saved_bytes * inside if may_offload else math.inf
+        self._room = 0 if may_offload else math.inf
         self._is_placed = not may_offload
         self._steps = 0
         return fits_host
@@ -207,8 +208,11 @@ class HostMean:
             return
         self._is_placed = True
         numel = sum(sum(reducer.sizes.values()) for reducer in self.reducers.values())
-        spare = read_spare_gpu_bytes(device, WIDE_MEMORY_MARGIN)
-        self._room = max(self._room, spare * self._runner.position.workers_per_host / max(1, numel))
+        ample = read_spare_gpu_bytes(device, WIDE_MEMORY_MARGIN) / max(1, numel)
+        # The stock job needs the saved bytes too, so they need no margin. But this job may fit only by them.
+        spare = read_spare_gpu_bytes(device, 0.0) / max(1, numel)
+        saved = min(self._saved_bytes, spare - _BYTES_LEFT_FREE)
+        self._room = max(ample, saved) * self._runner.position.workers_per_host
         for reducer in self.reducers.values():
             reducer.widen_room(self._room)
 

@@ -15,7 +15,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hf_decentral.sync.codecs.gradients.fused import RESIDUAL_DTYPE
+from hf_decentral.sync.codecs.gradients.fused import RESIDUAL_DTYPE, failures
 from hf_decentral.sync.codecs.gradients.tiles import GradientChunk, TileFormat
 from hf_decentral.sync.replicas.parameters import find_nonzero_rows
 from hf_decentral.sync.transport.background import get_side_stream
@@ -51,10 +51,6 @@ class Residual:
     def write(self, values: Tensor) -> None:
         """Replace all shards by values from any device."""
         self._values.copy_(values)
-
-    def zero_if(self, condition: Tensor) -> None:
-        """Zero the residual if a scalar on the device is true, without waiting for it."""
-        self._values.masked_fill_(condition, 0.0)
 
 
 class OffloadedResidual(Residual):
@@ -137,7 +133,7 @@ def remove_own_shard(received: Tensor, position: WorkerPosition) -> Tensor:
 
 def get_residual_itemsize(fmt: TileFormat | None, device: torch.device) -> int:
     """Return the bytes of an element of a format's residuals."""
-    is_fused = fmt is not None and fmt.fused_quantizer and has_triton(device)
+    is_fused = fmt is not None and fmt.fused_quantizer and has_triton(device) and device not in failures
     return (RESIDUAL_DTYPE if is_fused else torch.float32).itemsize
 
 

@@ -25,11 +25,7 @@ _CGROUP_VERSIONS = ("memory.max", "anon"), ("memory/memory.limit_in_bytes", "tot
 
 
 class PinnedTensor:
-    """Pinned memory for a contiguous tensor of the dtype and GPU of ``like``, undefined at first.
-
-    Attributes:
-        parts: the flat tensors that hold the values. A ``GpuCache`` may move them to the GPU.
-    """
+    """Pinned memory for a contiguous tensor of the dtype and GPU of ``like``, undefined at first."""
 
     def __init__(self, shape: tuple[int, ...], like: Tensor) -> None:
         self._shape = shape
@@ -51,10 +47,7 @@ class PinnedTensor:
             part.copy_(source, non_blocking=True)
 
     def _pair_with_parts(self, values: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
-        for view, part in zip(torch.split(values.view(-1), self._sizes), self.parts, strict=True):
-            if part.is_cuda:  # the cache may free it before this stream has copied it
-                part.record_stream(torch.cuda.current_stream(self._device))
-            yield view, part
+        return zip(torch.split(values.view(-1), self._sizes), self.parts, strict=True)
 
     def copy_to_cpu(self) -> Tensor:
         """Wait for the current stream's writes, and return the values as an ordinary tensor."""

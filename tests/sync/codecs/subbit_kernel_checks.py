@@ -71,6 +71,10 @@ def check_steps(fmt, height, width):
     ratios = torch.stack(ratios)
     assert ratios.max() < 1.5 and ratios.log().mean() < 0.05, (fmt, height, width, ratios)
 
+    state["basis"][0, 0, 0] = math.nan
+    message = ours.encode(tiles[:1], residual[:1], state["norms"], state["basis"], 0)
+    assert all(x.isfinite().all() for x in (ours.twin.decode(message), residual, state["basis"]))
+
     for value in (math.nan, math.inf):
         tiles[0, -1, -1] = value
         message = ours.encode(tiles[:2], torch.zeros_like(residual[:2]), *fmt.make_state(tiles).values(), 0)
@@ -115,7 +119,9 @@ def interpret_lists():
     for dtype, taken, share, returns in product(
         (torch.float32, torch.bfloat16), conditions, (0.5, 1), (0, 1)
     ):
-        assert list_updates._has_checked_kernel(CPU, dtype)
+        look_ahead(
+            *([x] for x in torch.zeros(2, 1, dtype=dtype)), taken, share, returns
+        )  # the startup checks
         flat = torch.randn(2, 7000).mul(torch.tensor([[1], [0.01]])).to(dtype)
         flat[:, 5] = torch.tensor([-math.inf, 0])
         expected = flat.clone()
@@ -129,6 +135,8 @@ def interpret_lists():
             look_ahead(*(list(row.split(sizes)[1:-1]) for row in expected), taken, share, returns)
         assert torch.equal(flat, expected), (dtype, taken, share, returns)
 
+    list_updates.zero_if([torch.zeros(1)], torch.tensor(True))
+    assert not list_updates.failures
     for condition in (False, True):
         flat, narrow = torch.ones(5000), torch.ones(3, 5, dtype=torch.bfloat16)
         with count_work() as work:

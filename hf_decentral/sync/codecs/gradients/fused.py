@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor
@@ -73,16 +73,7 @@ class FusedQuantizer(ABC):
         """Send a matrix whose last tile is padded. Return whether its error is kept and about as small as
         the twin's, and one or two messages decode to the twin's bits.
         """
-        height = 2 * self._height - 1
-        part = GradientRowRange("", 0, height, self._width)
-        chunk = GradientChunk((part,), (2, self._height, self._width), self._format)
-        draw = torch.Generator(self._device).manual_seed(0)
-        matrix = torch.randn(height * self._width, generator=draw, dtype=torch.float32, device=self._device)
-        tiles = chunk.pack_into_tiles({"": matrix}, torch.float32)
-        located = TileTable(chunk, matrix.device).locate({"": matrix})
-        if located is None:
-            return False
-
+        tiles, located = self._draw_sample()
         turn = {"turn": 0} if self._format.takes_turn else {}
         twin_residual = torch.zeros_like(tiles)
         self.twin.encode(tiles.clone(), twin_residual, **self._format.make_state(twin_residual), **turn)
@@ -95,12 +86,26 @@ class FusedQuantizer(ABC):
             checks.append(bool((residual - error).abs().max() <= 2**-6 * tiles.abs().max()))
 
         pair = message, message.flip(0)
-        expected = torch.empty_like(matrix)
-        chunk.unpack_from_tiles(self.twin.decode_mean(*pair), {"": expected})
         self.decode_into(located, pair, 0.5, 1.0, tiles.new_empty(1))
-        checks.append(torch.equal(matrix, expected))
-        checks.append(torch.equal(self.decode(message, 1 / 3), self.twin.decode(message, 1 / 3)))
+        checks.append(self._holds(located, self.twin.decode_mean(*pair)))
+        self.decode_into(located, [message], 1 / 3, 1.0, tiles.new_empty(1))
+        checks.append(self._holds(located, self.twin.decode(message, 1 / 3)))
+        checks.append(torch.equal(self.decode(message), self.twin.decode(message)))
         return all(checks)
+
+    def _draw_sample(self) -> tuple[Tensor, Tiles]:
+        """Return a random matrix of two tiles that lacks its last row, both packed and where it lies."""
+        part = GradientRowRange("", 0, 2 * self._height - 1, self._width)
+        chunk = GradientChunk((part,), (2, self._height, self._width), self._format)
+        draw = torch.Generator(self._device).manual_seed(0)
+        matrix = torch.randn(
+            part.height * part.width, generator=draw, dtype=torch.float32, device=self._device
+        )
+        located = TileTable(chunk, matrix.device).locate({"": matrix})
+        return chunk.pack_into_tiles({"": matrix}, torch.float32), cast("Tiles", located)
+
+    def _holds(self, sample: Tiles, tiles: Tensor) -> bool:
+        return torch.equal(sample.tensors[0], tiles.flatten()[: -self._width])
 
 
 def fuse(fmt: TileFormat, height: int, width: int, device: torch.device) -> FusedQuantizer | None:

@@ -14,10 +14,11 @@ from hf_decentral.sync.codecs.gradients.fused import RESIDUAL_DTYPE, FusedQuanti
 from hf_decentral.sync.codecs.gradients.kernel_parts import MOST_PROGRAMS
 from hf_decentral.sync.codecs.gradients.tile_table import Tiles
 
-_STRIP = {"ROWS": 16, "COLUMNS": 128}
+_FUSION = {"enable_fp_fusion": True}  # A decoded product is exact, so this still gives the twin's bits.
+_STRIP = {"ROWS": 16, "COLUMNS": 128, **_FUSION}
 # A product reads a factor beside each block, so its strips are higher.
-_PRODUCT_STRIP = {"ROWS": 64, "COLUMNS": 64, "num_warps": 8}
-_BAND = {"ROWS": 64, "COLUMNS": 32}
+_PRODUCT_STRIP = {"ROWS": 64, "COLUMNS": 64, "num_warps": 8, **_FUSION}
+_BAND = {"ROWS": 64, "COLUMNS": 32, **_FUSION}
 _CHECKED_SIDE = 256
 
 
@@ -69,7 +70,7 @@ class FusedSubBitQuantizer(FusedQuantizer):
                 sizes = stride, rank, height, width
                 kernels.find_left[samples](*scaled, left, start, self.twin.noise, *sizes, **_PRODUCT_STRIP)
                 kernels.find_right[bands](*scaled, left, right, *sizes, **_BAND)
-            kernels.send_right[(count,)](scales, right, basis, *factors, COLUMNS=64)
+            kernels.send_right[(count,)](scales, right, basis, *factors, COLUMNS=64, **_FUSION)
             kernels.send_left[product_strips](residual, weights, means, *factors, **_PRODUCT_STRIP)
             kernels.send_rows[bands](residual, means, *sent_rows, self.twin.period, height, width, **_BAND)
         return message
@@ -146,16 +147,16 @@ class FusedSplitQuantizer(FusedSubBitQuantizer):
 
     def _check_messages(self) -> bool:
         """Return also whether both messages decode to the twin's bits, and add up to their input."""
-        draw = torch.Generator(self._device).manual_seed(0)
-        shape = 2, 2, self._height, self._width
-        tiles, before = torch.randn(shape, generator=draw, dtype=torch.float32, device=self._device)
+        tiles, located = self._draw_sample()
+        before = tiles.flip(0)
         residual = before.to(RESIDUAL_DTYPE)
         signs = self.encode_signs(residual)
         rest = self.add_signs_(residual.clone(), signs, -1.0)
-        message = self.encode(tiles, residual, **self._format.make_state(residual), turn=0, signs=signs)
-        checks = [super()._check_messages(), bool(rest.float().norm() < 0.7 * before.norm())]
+        message = self.encode(located, residual, **self._format.make_state(residual), turn=0, signs=signs)
+        total = self.twin.decode_with_signs([message], [signs]) + residual
+        checks = [bool(rest.float().norm() < 0.7 * before.norm())]
+        checks.append(torch.allclose(total, tiles + before, rtol=0, atol=0.1))
         for messages, sent in ([message, message.flip(0)], [signs, signs.flip(0)]), ([message], [signs]):
-            decoded = self.decode_with_signs(messages, sent)
-            checks.append(torch.equal(decoded, self.twin.decode_with_signs(messages, sent)))
-        checks.append(torch.allclose(decoded + residual, tiles + before, rtol=0, atol=0.1))
-        return all(checks)
+            self.decode_into(located, messages, 1 / len(messages), 1.0, tiles.new_empty(1), sent)
+            checks.append(self._holds(located, self.twin.decode_with_signs(messages, sent)))
+        return all(checks) and super()._check_messages()

@@ -377,6 +377,7 @@ def send_right(
         gram += _multiply_exactly(factor, tl.trans(factor))
     inverse = invert_cholesky(gram, rank, _SHIFT * _get_diagonal(gram))
     roots = tl.sqrt(tl.abs(tl.sum(inverse * gram, 1)))[:, None]
+    roots = tl.where(0 * roots == 0, roots, 0.0)
 
     lines = height + width
     gram = tl.zeros((SMALLEST_DOT, SMALLEST_DOT), tl.float32)
@@ -384,6 +385,8 @@ def send_right(
         columns = start + tl.arange(0, COLUMNS)
         scale = _load_lines(scales, columns, width, 1.0)[None, :]
         factor = _multiply_exactly(inverse, _load_factor(right, columns, width, rank))
+        # If the iteration has broken down, the tile sends no factors now, and starts from noise next time.
+        factor = tl.where(0 * factor == 0, factor, 0.0)
         _store_factor(basis, columns, width, rank, factor)
         factor *= roots * scale
         integers, unit = _send_factor(
