@@ -225,7 +225,7 @@ def test_residuals_and_queued_chunks_take_little_gpu_memory(python):
 
 @pytest.mark.ci_cells("2:4")
 @pytest.mark.parametrize("case", ["1:4", "2:4", "1:256", "2:256"])
-def test_a_trainer_on_a_full_gpu_keeps_its_residuals_there_within_the_stock_jobs_peak(case, python, tmp_path):
+def test_a_trainer_keeps_its_residuals_on_a_gpu_that_just_holds_the_stock_job(case, python, tmp_path):
     pytest.importorskip("triton")
     ended = run_on_two_gpus(python, "trainer_memory.py", tmp_path, case)
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr

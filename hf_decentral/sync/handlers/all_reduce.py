@@ -115,7 +115,7 @@ class AllReduceHandler(SyncHandler):
         if self._should_quantize():
             reducer = self._create_quantized_all_reduce(model)
             if synchronizer and self.adds_bucket_views and model.device.type == "cuda":
-                synchronizer.averager.frees_buckets = True
+                synchronizer.averager.free_buckets_with_gradients()
             reducer.prepare_ddp_model(model)
             hook = reducer.reduce
             if synchronizer and model.bucket_bytes_cap_default:
@@ -315,7 +315,11 @@ class AllReduceHandler(SyncHandler):
             return
         self._reducer_guards[model].is_wrapper_used = True
         if model in self.quantized_reducers and self.averages_gradients_of(model.get_submodule("module")):
-            self.quantized_reducers[model]._mean.record_forward()
+            mean = self.quantized_reducers[model]._mean
+            mean.record_forward()
+            synchronizer = find_synchronizer(model)
+            if synchronizer and mean.sent_format != PLAIN:
+                synchronizer.averager.divide_first_bucket()
         self.look_ahead.apply_offsets_if_training(model)
         if not self._sends_residuals_at_backward:
             # The residuals are sent after DDP's buffers, which would otherwise queue behind them.

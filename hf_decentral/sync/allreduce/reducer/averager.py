@@ -59,8 +59,7 @@ class BucketAverager:
     Attributes:
         parameters: those whose gradients are averaged.
         group: the process group of the plain All-Reduce.
-        frees_buckets: whether a bucket's memory is left to the gradients that view it, so that
-            ``zero_grad()`` frees it. That saves a copy of the gradients over DDP at any time of a step.
+        frees_buckets: see :meth:`free_buckets_with_gradients`.
         passes: how often the gradients have been averaged.
         has_averaged: whether the first backward pass is over. That pass sends no bucket early, since it
             shows which parameters are trained, and which gradients come from reentrant checkpoints.
@@ -78,12 +77,28 @@ class BucketAverager:
         self.parameters = AveragedParameters(model, run)
         self.has_averaged = False
         self.frees_buckets = False
+        self._divides_first_bucket = False
         self.passes = 0
         self._is_reordered = False  # since the last pass began
         self._step = 1
         self.is_applied = True
         self._is_presumed = self._was_presumed = False  # of this exchange, and of the one before
         self._build_buckets()
+
+    def free_buckets_with_gradients(self) -> None:
+        """Leave each bucket's memory to the gradients that view it, so that ``zero_grad()`` frees it.
+
+        Gradients and buckets then take one copy of the weights less than under DDP, at any time of a step.
+        """
+        self.frees_buckets = True
+
+    def divide_first_bucket(self) -> None:
+        """Begin with several buckets, if they are freed. DDP's one for all would be allocated beside all
+        activations, but only that one rounds a plain mean as the stock job does. Collective.
+        """
+        if self.frees_buckets and not self.has_averaged and not self._divides_first_bucket:
+            self._divides_first_bucket = True
+            self._build_buckets()
 
     def free_first_buckets(self) -> None:
         """Move the gradients into the reordered buckets, so that the first pass's buckets can be freed."""
@@ -224,7 +239,9 @@ class BucketAverager:
 
     def _build_buckets(self) -> None:
         self._needs_order = self._layout.follows_arrivals
-        self._set_buckets(self._layout.build_first_buckets(list(self.parameters.agreed.values())))
+        params = list(self.parameters.agreed.values())
+        is_single = self._layout.follows_arrivals and not self._divides_first_bucket
+        self._set_buckets(self._layout.build_first_buckets(params, is_single))
 
     def _order_buckets(self, reached: list[int]) -> None:
         """Rebuild the buckets in the order in which the first worker's gradients have arrived. Collective."""

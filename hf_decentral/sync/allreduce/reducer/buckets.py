@@ -211,9 +211,9 @@ class BucketLayout(NamedTuple):
         limits = getattr(model, "bucket_bytes_cap_list", None) or [*first, model.bucket_bytes_cap]
         return cls(limits, not model.find_unused_parameters, model.gradient_as_bucket_view, model.device)
 
-    def build_first_buckets(self, params: Sequence[Tensor]) -> list[Bucket]:
+    def build_first_buckets(self, params: Sequence[Tensor], is_single: bool) -> list[Bucket]:
         """Return the buckets to use until the gradients' order is known; the last parameters go first."""
-        limits = [sys.maxsize] if self.follows_arrivals else self.limits
+        limits = [sys.maxsize] if is_single else self.limits
         groups, _ = c10d._compute_bucket_assignment_by_size(list(params), limits)
         return self._build(params, groups[::-1])
 
