@@ -197,9 +197,11 @@ def _find_config_file(flags: Sequence[str], folder: Path) -> Path | None:
             value = next(words, "")
         if name == "config_file":
             config_file = value
-    if config_file:
-        return folder / config_file
+    return folder / config_file if config_file else find_default_launcher_config()
 
+
+def find_default_launcher_config() -> Path | None:
+    """Return the file that ``accelerate config`` has written, if there is one."""
     cache_home = os.environ.get("XDG_CACHE_HOME", "~/.cache")
     hf_home = os.environ.get("HF_HOME", os.path.join(cache_home, "huggingface"))
     default_file = Path(os.path.expanduser(hf_home), "accelerate", "default_config.yaml")

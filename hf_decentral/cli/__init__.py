@@ -38,7 +38,7 @@ def _run_verb(verb: str = "") -> None:
 
     is_windows = platform.system() == "Windows"
     # Without a known verb, all of them are imported.
-    if is_windows and (verb in ("demo", "launch", *RUN_VERBS) or verb not in VERBS):
+    if is_windows and (verb in ("demo", "compare", "launch", *RUN_VERBS) or verb not in VERBS):
         raise _make_windows_error()
     try:
         build_app(verb)()

@@ -30,7 +30,7 @@ errors = make_console(width=0, stderr=True)
 
 RUN_VERBS = ("status", "logs", "attach", "stop", "fetch", "clean")
 HELP_PANELS = {
-    "Everyday commands": ("init", "demo", "doctor", "plan", "export"),
+    "Everyday commands": ("init", "demo", "compare", "doctor", "plan", "export"),
     "Train on rented machines, through ssh": ("launch", *RUN_VERBS),
     "Survive machine failures without `launch --elastic`": ("lighthouse",),
     "Research tools": ("reproduce", "report", "bench", "calibrate", "simulate", "algorithms", "topology"),
@@ -46,8 +46,8 @@ Add one setting to your Accelerate config file, on every node:
 Then start your unchanged script with `accelerate launch`, as before. The job
 measures its network, chooses a method, and prints what it gains.
 
-Training needs none of the commands below. To see the gain on this machine
-first, run `hf-decentral demo`.
+Training needs none of the commands below. To measure the gain on your own
+script first, run `hf-decentral compare`.
 """
 _METAVARS = {Path: "FOLDER", Path | None: "FILE", bool: ""}
 

@@ -200,10 +200,11 @@ def run_script(path: Path, script_args: Sequence[str], options: Mapping[str, str
     """
     check_script_exists(str(path))
     with _patch_libraries_for_script(options or {}, script_args):
-        _execute_as_main(path, script_args)
+        execute_as_main(path, script_args)
 
 
-def _execute_as_main(path: Path, script_args: Sequence[str]) -> None:
+def execute_as_main(path: Path, script_args: Sequence[str]) -> None:
+    """Run a script in this process, as ``python PATH ARGS`` would, with no patch."""
     sys.argv = [str(path), *script_args]
     if not getattr(sys.flags, "safe_path", False):
         sys.path[0] = str(path.resolve().parent)

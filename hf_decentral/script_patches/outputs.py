@@ -13,7 +13,7 @@ from hf_decentral.script_patches.methods import Method, replace_function, replac
 from hf_decentral.utils.launched import OUTPUTS_VARIABLE, declare_output_file, declare_output_folder
 
 # By module: the class that has save_pretrained(); or a function, and the name of its second argument.
-_FOLDER_SAVERS = {
+FOLDER_SAVERS = {
     "transformers.modeling_utils": "PreTrainedModel",
     "transformers.tokenization_utils_base": "PreTrainedTokenizerBase",
     "transformers.processing_utils": "ProcessorMixin",
@@ -21,16 +21,16 @@ _FOLDER_SAVERS = {
     "diffusers.models.modeling_utils": "ModelMixin",
     "diffusers.pipelines.pipeline_utils": "DiffusionPipeline",
 }
-_FILE_SAVERS = {"torch": ("save", "f"), "safetensors.torch": ("save_file", "filename")}
+FILE_SAVERS = {"torch": ("save", "f"), "safetensors.torch": ("save_file", "filename")}
 
 
 def declare_saved_paths() -> None:
     """Patch the libraries' functions that save, as soon as the script imports them."""
     if OUTPUTS_VARIABLE not in os.environ:
         return
-    for module, kind in _FOLDER_SAVERS.items():
+    for module, kind in FOLDER_SAVERS.items():
         call_after_import(module, partial(_patch_class, module, kind))
-    for module, (function, keyword) in _FILE_SAVERS.items():
+    for module, (function, keyword) in FILE_SAVERS.items():
         call_after_import(module, partial(_patch_function, module, function, keyword))
 
 

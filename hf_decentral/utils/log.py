@@ -91,6 +91,16 @@ def format_seconds(value: float) -> str:
     return f"{_format_number(value * 1000)} ms" if value < 0.9995 else f"{_format_number(value)} s"
 
 
+def format_duration(seconds: float) -> str:
+    """Return the length of a job, such as "45 s", "12 min" or "3.5 h"."""
+    if seconds < 100:
+        return f"{float(f'{seconds:.2g}'):g} s"
+    minutes = seconds / 60
+    if minutes < 10:
+        return f"{minutes:.1f} min"
+    return f"{minutes:.0f} min" if minutes < 180 else f"{minutes / 60:.1f} h"
+
+
 def format_with_unit(value: float, unit: str) -> str:
     """Return an amount such as "1.5 MB"."""
     for scale, prefix in ((1e9, "G"), (1e6, "M"), (1e3, "k")):

@@ -34,6 +34,7 @@ class TrainerLayer(IntEnum):
     SAME_BATCH = auto()  # The same_batch setting undoes the loader's sharding, so all read one batch.
     GOSSIP_LOSS = auto()  # It is outside BALANCE, which reads the arguments that it sets.
     TIMING = auto()
+    TRIAL = auto()
 
 
 class AcceleratorLayer(IntEnum):

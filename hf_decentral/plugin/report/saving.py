@@ -8,7 +8,7 @@ from hf_decentral.plugin.report.gain import describe_step_ratio
 from hf_decentral.plugin.report.summary import RunSummary
 from hf_decentral.sync.chooser.ranking import SAME_LOSS_RATIO, TIE_RATIO, Choice
 from hf_decentral.sync.handlers.job_clock import JobTimes
-from hf_decentral.utils.log import PREFIX
+from hf_decentral.utils.log import PREFIX, format_duration
 
 _NOTABLE_SHARE = 0.2
 
@@ -42,21 +42,21 @@ def describe_saving(summary: RunSummary, choice: Choice | None, model_bytes: int
         other = alone
 
     if other > TIE_RATIO * spent:
-        verdict = f"Saved about {_format_duration(other - spent)}"
+        verdict = f"Saved about {format_duration(other - spent)}"
     elif spent > TIE_RATIO * other:
-        verdict = f"Lost about {_format_duration(spent - other)}"
+        verdict = f"Lost about {format_duration(spent - other)}"
     else:
         verdict = "Saved no time"
     line = (
-        f"{PREFIX} {verdict}: training took {_format_duration(spent)} with its start, "
-        f"and {baseline} would take about {_format_duration(other)}"
+        f"{PREFIX} {verdict}: training took {format_duration(spent)} with its start, "
+        f"and {baseline} would take about {format_duration(other)}"
     )
     if ratio > 1:
         line += f" to the same loss (this run needs {describe_step_ratio(ratio, summary.is_ratio_assumed)})"
     if start > _NOTABLE_SHARE * other:
-        line += f", of which {_format_duration(start)} to send the model at its start"
+        line += f", of which {format_duration(start)} to send the model at its start"
     if summary.compares_with_stock and CLEARLY_SOONER * alone <= min(spent, other):
-        line += f". One machine would be sooner than both, at about {_format_duration(alone)}"
+        line += f". One machine would be sooner than both, at about {format_duration(alone)}"
     return f"{line}."
 
 
@@ -78,12 +78,3 @@ def _estimate_stock_training(
     wait += max(0.0, slowest - local.compute_seconds)
     outside_steps = times.spent["evaluation"] + times.spent["checkpoints"] - sum(summary.reads)
     return times.spent["computing"] + summary.job_steps * wait + max(0.0, outside_steps)
-
-
-def _format_duration(seconds: float) -> str:
-    if seconds < 100:
-        return f"{float(f'{seconds:.2g}'):g} s"
-    minutes = seconds / 60
-    if minutes < 10:
-        return f"{minutes:.1f} min"
-    return f"{minutes:.0f} min" if minutes < 180 else f"{minutes / 60:.1f} h"

@@ -42,7 +42,7 @@ class SingleGpuPatches:
         if self._files:
             call_when_imports_settle("torch", self._files.watch_collectives)
         call_when_imports_settle("transformers.trainer", self._watch_trainers)
-        HubPatches(self.role)
+        HubPatches(may_upload=lambda: self.role.is_first)
 
     def _watch_trainers(self) -> None:
         self.role.watch_trainers()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from importlib import import_module
 from typing import Any
@@ -12,7 +12,6 @@ from typing import Any
 from hf_decentral.errors import LaunchError
 from hf_decentral.script_patches.deferred import call_after_import
 from hf_decentral.script_patches.methods import Method, replace_method
-from hf_decentral.script_patches.single_gpu.role import WorkerRole
 from hf_decentral.utils.log import print_notice_once
 
 _HUB_WRITES = ("create_repo", "create_branch", "create_tag", "create_commit", "upload_file", "upload_folder")
@@ -34,10 +33,10 @@ def explain_missing_token(error: BaseException) -> None:
 
 
 class HubPatches:
-    """Skips uploads, and a login without a token, while this worker is not the first."""
+    """Skips uploads, and a login without a token, unless this worker ``may_upload``."""
 
-    def __init__(self, role: WorkerRole) -> None:
-        self._role = role
+    def __init__(self, may_upload: Callable[[], bool]) -> None:
+        self._may_upload = may_upload
         call_after_import("huggingface_hub.hf_api", self._patch_uploads)
         call_after_import("huggingface_hub._login", self._patch_logins)
         call_after_import("transformers.utils.hub", self._patch_transformers)
@@ -68,7 +67,7 @@ class HubPatches:
 
     def _upload(self, original: Method, owner: Any, *args: Any, **kwargs: Any) -> Any:
         is_collective = getattr(getattr(owner, "config", None), "distributed_config", None) is not None
-        if self._role.is_first or is_collective:
+        if self._may_upload() or is_collective:
             return original(owner, *args, **kwargs)
         print_notice_once(f"{original.__name__}() is left to the first worker.")
         if original.__name__ == "create_repo":  # callers read its repo_id
@@ -84,7 +83,7 @@ class HubPatches:
         return None
 
     def _log_in(self, original: Method, *args: Any, **kwargs: Any) -> None:
-        if self._role.is_first or any(args[:1]) or kwargs.get("token"):
+        if self._may_upload() or any(args[:1]) or kwargs.get("token"):
             original(*args, **kwargs)
         else:  # it would wait for an answer that nobody can type
             print_notice_once(f"{original.__name__}() is left to the first worker.")

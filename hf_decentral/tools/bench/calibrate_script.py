@@ -17,10 +17,10 @@ from hf_decentral.errors import LaunchError
 from hf_decentral.job.config.strategy import AUTO
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.plugin.trial import TRIAL_STEPS
+from hf_decentral.tools.bench.harmless import skip_states
 from hf_decentral.trainer.checkpoints.write.triggers import SaveTriggers
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.utils.method_wrappers import (
-    AcceleratorLayer,
     TrainerLayer,
     install_wrappers,
     wraps_method,
@@ -36,11 +36,6 @@ def _skip_checkpoint_saving(*args: Any, **kwargs: Any) -> None:
     """Do nothing instead of saving: a measurement must not overwrite a real run's checkpoints."""
 
 
-@wraps_method(AcceleratorLayer.CALIBRATION, "save_state")
-def _skip_state_saving(*args: Any, **kwargs: Any) -> None:
-    """Do nothing instead of saving a loop's checkpoint."""
-
-
 def _run_script_until_measured(argv: Sequence[str], cluster_file: Path) -> None:
     plugins: list[DecentralizedPlugin] = []
     attach = DecentralizedPlugin.attach
@@ -51,7 +46,7 @@ def _run_script_until_measured(argv: Sequence[str], cluster_file: Path) -> None:
     ) -> DecentralizedPlugin:
         plugin._configure_calibration_run(str(cluster_file))
         plugins.append(attach(plugin, accelerator, *args, **kwargs))
-        install_wrappers(accelerator, _skip_state_saving)
+        install_wrappers(accelerator, skip_states)
         return plugin
 
     def init_without_saving(save_triggers: SaveTriggers, trainer: PluginTrainer, *args: Any) -> None:

@@ -77,7 +77,7 @@ class Nodes:
     """One running command for each node. Leaving the ``with`` block kills them and their children.
 
     Args:
-        folder: the working folder, which also gets each node's log ``NAME.NODE.log``.
+        folder: gets each node's log ``NAME.NODE.log``, and is the default ``working_folder``.
     """
 
     def __init__(
@@ -86,9 +86,15 @@ class Nodes:
         folder: Path,
         commands: Sequence[Sequence[str]],
         environments: Sequence[Mapping[str, str]],
+        working_folder: Path | None = None,
     ) -> None:
         self.logs = [folder / f"{name}.{node}.log" for node in range(len(commands))]
-        in_folder = ["sh", "-c", 'cd "$0" && exec "$@" >&2', str(folder)]  # NCCL warns on stdout
+        in_folder = [
+            "sh",
+            "-c",
+            'cd "$0" && exec "$@" >&2',
+            str(working_folder or folder),
+        ]  # NCCL warns on stdout
         self._processes = [
             start_worker([*in_folder, *command], environment, log, show_output=False)
             for command, environment, log in zip(commands, environments, self.logs, strict=True)
@@ -104,6 +110,10 @@ class Nodes:
         for process in self._processes:
             with suppress(subprocess.TimeoutExpired):  # a process that is stuck in the driver never ends
                 process.wait(5)
+
+    def poll(self) -> list[int | None]:
+        """Return the nodes' exit codes; None for one that still runs."""
+        return [process.poll() for process in self._processes]
 
     def _list_running(self) -> list[psutil.Process]:
         """Return the nodes' processes, children first. torchrun's workers leave its process group."""
@@ -125,7 +135,7 @@ class Nodes:
         """
         until = time.monotonic() + seconds
         while True:
-            codes = [process.poll() for process in self._processes]
+            codes = self.poll()
             if files and all(file.exists() for file in files):
                 return Ending([json.loads(file.read_bytes()) for file in files])
             if not files and all(code == 0 for code in codes):

@@ -60,6 +60,9 @@ DEFAULT_BUCKET = "default"
 BUCKETS = (DEFAULT_BUCKET, "1mb", "4mb", "10mb")
 """Sizes among which ``ddp_tuned`` searches; the default is 25 MiB and a first one of 1 MiB."""
 
+POWERSGD_CPU_BUCKET_MB = 1_000_000
+"""On gloo, PowerSGD starts collectives from callbacks, so several buckets race and abort the process."""
+
 
 class UpdateClock:
     """Adds up the processor time that this thread spends in a variant's updates. Waiting takes none."""
@@ -125,7 +128,7 @@ def _build_ddp(inputs: VariantBuilderInputs) -> WrappedModelAndOptimizer:
     return WrappedModelAndOptimizer(wrapped, inputs.build_optimizer())
 
 
-def _register_torch_hook(wrapped: DistributedDataParallel, hook: Callable[[Any], Any]) -> None:
+def register_torch_hook(wrapped: DistributedDataParallel, hook: Callable[[Any], Any]) -> None:
     """Register a function that passes a bucket to one of torch's hooks, so that it overlaps with compute."""
     from hf_decentral.sync.transport.background import start_without_stalling
 
@@ -141,7 +144,7 @@ def _build_half_precision_ddp(hook_name: str, inputs: VariantBuilderInputs) -> W
 
     hook = getattr(default_hooks, hook_name)
     wrapped = inputs.wrap_in_ddp(inputs.argument or "1mb")
-    _register_torch_hook(wrapped, partial(hook, None))
+    register_torch_hook(wrapped, partial(hook, None))
     return WrappedModelAndOptimizer(wrapped, inputs.build_optimizer())
 
 
@@ -162,24 +165,27 @@ def _build_quantized_ddp(gradient_format: str, inputs: VariantBuilderInputs) -> 
 
 
 def _build_powersgd(inputs: VariantBuilderInputs) -> WrappedModelAndOptimizer:
-    """Wrap the model in DDP with PowerSGD gradient compression (Vogels et al. 2019, arXiv 1905.13727).
+    """Wrap the model in DDP with PowerSGD, whose rank comes from the variant's name and is 1 by default."""
+    wrapped = inputs.wrap_in_ddp(
+        f"{POWERSGD_CPU_BUCKET_MB}mb" if next(inputs.model.parameters()).is_cpu else ""
+    )
+    register_powersgd(wrapped, int(inputs.argument or 1))
+    return WrappedModelAndOptimizer(wrapped, inputs.build_optimizer())
 
-    The rank of the approximation comes from the variant's name, and is 1 by default.
-    """
+
+def register_powersgd(wrapped: DistributedDataParallel, rank: int) -> None:
+    """Give DDP torch's hook for PowerSGD (Vogels et al. 2019, arXiv 1905.13727)."""
     from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook
 
-    # On gloo the hook starts collectives from callbacks, so several buckets race and abort the process.
-    wrapped = inputs.wrap_in_ddp("1000000mb" if next(inputs.model.parameters()).is_cpu else "")
     # Its state cannot outlast DDP's change of buckets after the first step. torch would send whole gradients
     # until then, which can take minutes on a slow link, so that step compresses without state.
-    make_state = partial(powerSGD_hook.PowerSGDState, None, int(inputs.argument or 1))
+    make_state = partial(powerSGD_hook.PowerSGDState, None, rank)
     first = make_state(0, use_error_feedback=False, warm_start=False)
     later = make_state(2)
     later.iter = later.start_powerSGD_iter
-    _register_torch_hook(
+    register_torch_hook(
         wrapped, lambda bucket: powerSGD_hook.powerSGD_hook(later if first.iter else first, bucket)
     )
-    return WrappedModelAndOptimizer(wrapped, inputs.build_optimizer())
 
 
 @cache
@@ -203,7 +209,7 @@ def _build_post_local_sgd(inputs: VariantBuilderInputs) -> WrappedModelAndOptimi
     wrapped = inputs.wrap_in_ddp()
     group = _get_host_process_group(inputs.workers_per_host)
     state = hook.PostLocalSGDState(None, group, 0)  # type: ignore[no-untyped-call]
-    _register_torch_hook(wrapped, partial(hook.post_localSGD_hook, state))
+    register_torch_hook(wrapped, partial(hook.post_localSGD_hook, state))
     averager = PeriodicModelAverager(int(inputs.argument or 4), warmup_steps=0)
     return WrappedModelAndOptimizer(wrapped, PostLocalSGDOptimizer(inputs.build_optimizer(), averager))
 
