@@ -18,7 +18,7 @@ from hf_decentral.job.config.options import option
 from hf_decentral.job.planner.units import format_link_rate, normalize_bit_rate_flag
 from hf_decentral.script_patches.lookup import check_script_exists, find_runnable_module_spec
 from hf_decentral.startup import find_default_launcher_config, find_optim_flag
-from hf_decentral.tools.bench.compare_methods import DEFAULT_METHODS, parse_methods
+from hf_decentral.tools.bench.compare_methods import DEFAULT_METHODS, parse_methods, say
 from hf_decentral.tools.bench.cores import list_cores
 from hf_decentral.tools.bench.launch import exit_on_signals
 from hf_decentral.tools.experiments.catalog import find_bundled_file
@@ -101,7 +101,7 @@ class CompareCommand:
                 compare(launcher, methods, self.steps, self.minutes, folder, conditions)
             else:
                 launcher.follow()
-                print("Node 0 has ended the comparison, and prints the results.")
+                say("Node 0 has ended the comparison, and prints the results.")
 
     def _check_script(self) -> list[str]:
         if not self.script:
@@ -172,7 +172,8 @@ class CompareCommand:
         cluster = Cluster(
             config, self._list_flags(), nodes, per_node, hosts.get_ip_address(0), 29500, 0, hosts, gpus > 0
         )
-        conditions = f"{nodes} nodes are emulated on this machine's {'GPUs' if gpus else 'CPU'}, with links of {format_link_rate(link)}."
+        conditions = f"{nodes} nodes with links of {format_link_rate(link)} are emulated on "
+        conditions += "this machine's GPUs." if gpus else "this machine's CPU."
         if nodes * per_node > (gpus or len(list_cores())):
             conditions += " They take turns to compute, which makes one machine look faster than it would be."
         if not gpus:

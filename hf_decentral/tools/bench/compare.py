@@ -10,7 +10,7 @@ from pathlib import Path
 from tqdm import tqdm
 
 from hf_decentral.errors import LaunchError
-from hf_decentral.tools.bench.compare_methods import ONE_MACHINE, STOCK, ComparedMethod, parse_method
+from hf_decentral.tools.bench.compare_methods import ONE_MACHINE, STOCK, ComparedMethod, parse_method, say
 from hf_decentral.tools.bench.compare_nodes import POLL_SECONDS, TrialLauncher
 from hf_decentral.tools.bench.compare_results import Comparison, Row, summarize
 from hf_decentral.utils.files import to_jsonable, write_json
@@ -36,7 +36,7 @@ def compare(
 
     Without ``steps``, the first method that runs sets their number by its share of the ``minutes``.
     """
-    print(conditions, flush=True)
+    say(conditions)
     is_timed = steps is None
     if steps is None:
         steps = 10**9 if minutes else DEFAULT_STEPS
@@ -52,7 +52,7 @@ def compare(
             row = _run_trial(launcher, method, steps, allowed_seconds, title, sets_length=is_first)
             rows.append(row)
             outcome = f"{len(row.seconds)} steps of {format_seconds(row.step_seconds)}" if row.seconds else ""
-            print(f"{title}: {outcome or f'failed: {row.problem}'}", flush=True)
+            say(f"{title}: {outcome or f'failed: {row.problem}'}")
             if row.problem and is_first and method.name == STOCK:
                 raise LaunchError(
                     f"the script does not train as it is: {row.problem}",
@@ -107,7 +107,7 @@ def _run_trial(
 
 
 def _report(comparison: Comparison, output_dir: Path, conditions: str) -> None:
-    print("", comparison.format_table(), "", *comparison.give_verdict(), sep="\n", flush=True)
+    say("\n".join(["", comparison.format_table(), "", *comparison.give_verdict()]))
     write_json(output_dir / "compare.json", to_jsonable({"conditions": conditions, **comparison.to_json()}))
     comparison.plot(output_dir / "compare.png")
-    print(f"\nThe plot, the figures and the script's output are in {output_dir}.")
+    say(f"\nThe plot, the figures and the script's output are in {output_dir}.")

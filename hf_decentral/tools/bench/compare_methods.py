@@ -8,6 +8,7 @@ from typing import NamedTuple
 from hf_decentral.errors import SettingsError, unknown_name_error
 from hf_decentral.job.config.settings import import_algorithms_module
 from hf_decentral.sync.codecs.gradients import formats
+from hf_decentral.utils.files import make_console
 
 STOCK = "stock"
 ONE_MACHINE = "one_machine"
@@ -40,6 +41,11 @@ class ComparedMethod(NamedTuple):
         if self.hook:
             return f"Use torch's {self.label}, which needs no other package"
         return "Keep your job as it is" if self.name == STOCK else "Train on one machine"
+
+
+def say(text: str) -> None:
+    """Print a line of the comparison as it is, with no markup and no wrapping."""
+    make_console().out(text, highlight=False)
 
 
 def parse_methods(names: str) -> list[ComparedMethod]:

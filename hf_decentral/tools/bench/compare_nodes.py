@@ -22,7 +22,7 @@ import torch.distributed as dist
 from hf_decentral.errors import LaunchError
 from hf_decentral.job.config.methods import METHOD_SETTINGS
 from hf_decentral.job.config.variables import get_setting_variable
-from hf_decentral.tools.bench.compare_methods import ONE_MACHINE, ComparedMethod, parse_method
+from hf_decentral.tools.bench.compare_methods import ONE_MACHINE, ComparedMethod, parse_method, say
 from hf_decentral.tools.bench.cores import list_cores
 from hf_decentral.tools.bench.gpu_nodes import Nodes, make_node_environment
 from hf_decentral.tools.bench.launch import reserve_port
@@ -124,7 +124,7 @@ class TrialLauncher:
                 self._store.set("left", str(self.cluster.rank))
 
     def _follow_trial(self, store: Any, method: ComparedMethod, steps: int) -> None:
-        print(f"Running {method.label}.", flush=True)
+        say(f"Running {method.label}.")
         with self._start_locally(method, steps) as trial:
             ending = None
             while not store.check(["stop"]):
@@ -247,7 +247,7 @@ def _list_gpus(node: int, count: int) -> list[str]:
 
 def _connect_nodes(cluster: Cluster) -> Any:
     port = cluster.port + 1  # the trials' launchers take the first
-    print(f"Waiting for all {cluster.nodes} nodes at {cluster.address}:{port}.", flush=True)
+    say(f"Waiting for all {cluster.nodes} nodes at {cluster.address}:{port}.")
     try:
         timeout = timedelta(seconds=_JOIN_SECONDS)
         store = dist.TCPStore(cluster.address, port, cluster.nodes, cluster.rank == 0, timeout)

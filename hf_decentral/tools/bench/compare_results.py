@@ -124,7 +124,7 @@ class Comparison:
             )
             if not row.losses:
                 notes.append(
-                    f"{row.label} has no loss, since a loop's batch cannot be enlarged. Its time is for as many samples."
+                    f"{row.label} keeps the loop's smaller batch, so only its time for as many samples counts."
                 )
             elif not has_loss:
                 notes.append(f"{row.label} was cut short after {len(row.losses)} steps.")
@@ -133,7 +133,7 @@ class Comparison:
         widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
         table = ["   ".join(map(str.ljust, line, widths)).rstrip() for line in lines]
         window = len(_take_last(range(self.steps)))
-        legend = f"The loss is the mean training loss of the last {window} steps. Sent is for one node and one step."
+        legend = f"The loss is the training loss of the last {window} steps. Sent is per node and step."
         return "\n".join([*table, "", *([legend] if self.steps else []), *notes]).rstrip()
 
     def find_loss_gap(self, row: Row) -> float | None:
