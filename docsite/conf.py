@@ -23,6 +23,7 @@ NAVIGATION = {
         "docs/guides/troubleshooting.md",
     ],
     "Guides": [
+        "docs/guides/compare.md",
         "docs/guides/your_script.md",
         "docs/guides/reproducing.md",
         "docs/guides/choosing.md",

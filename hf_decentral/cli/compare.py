@@ -88,14 +88,13 @@ class CompareCommand:
         self._check_flags()
         methods = parse_methods(self.methods)
         folder = self.output_dir / time.strftime("%Y-%m-%d_%H-%M-%S")
-        check_writable(folder / "compare.json")
         with exit_on_signals(), ExitStack() as stack:
             cluster, conditions = self._emulate_cluster(stack) if self.nodes else self._read_cluster()
             from hf_decentral.tools.bench.compare import compare
             from hf_decentral.tools.bench.compare_nodes import TrialLauncher
 
             logs = folder / (f"logs_of_node_{cluster.rank}" if cluster.rank else "logs")
-            logs.mkdir(parents=True, exist_ok=True)
+            check_writable(logs / "stock.0.log")
             launcher = TrialLauncher(cluster, script, logs)
             if cluster.rank == 0:
                 compare(launcher, methods, self.steps, self.minutes, folder, conditions)

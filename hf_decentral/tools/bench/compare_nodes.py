@@ -208,7 +208,7 @@ class TrialLauncher:
         for name in METHOD_SETTINGS:
             variables.pop(get_setting_variable(name), None)
         # These two would change which samples a step has.
-        settings = dict(method.settings, same_batch="false", balance="false")
+        settings = dict(method.settings, same_batch="false", balance="equal")
         if method.settings:
             return variables | {get_setting_variable(name): value for name, value in settings.items()}
         return variables | {"HF_DECENTRAL_AUTORUN": "0"}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import pairwise
 from pathlib import Path
 from statistics import fmean, stdev
 from typing import Any
@@ -15,7 +16,8 @@ from hf_decentral.utils.log import format_duration, format_seconds, format_with_
 FEWEST_JUDGED_STEPS = 50
 _LOSS_WINDOW = 0.2  # the last share of the steps, whose losses are averaged
 _SAME_LOSS = 0.005  # of the loss; two seeds of a short run differ by about that much
-_SAME_SPEED = 1.05
+_SAME_SPEED = 0.05  # of the time
+_BLOCKS = 5  # of steps, between which the noise in their time is measured
 
 
 @dataclass
@@ -25,6 +27,7 @@ class Row:
     Attributes:
         losses: each step's training loss, as a mean over the workers. One machine has none in a loop.
         seconds: the time from the end of the first step to the end of each.
+        step_error: the standard error of ``step_seconds``, as a share of it.
         sent_bytes: what node 0 sends in a step.
         total_steps: the length of the whole job, if that is known.
         problem: why the method did not run.
@@ -35,6 +38,7 @@ class Row:
     losses: list[float] = field(default_factory=list)
     seconds: list[float] = field(default_factory=list)
     step_seconds: float = math.nan
+    step_error: float = 0.0
     sent_bytes: float = 0.0
     gpu_bytes: float = 0.0
     total_steps: int | None = None
@@ -45,6 +49,11 @@ class Row:
         """The time of the whole job's steps, or of 1,000 if their number is not known."""
         rest = (self.total_steps or 1000) - len(self.seconds) + 1
         return self.seconds[-1] + rest * self.step_seconds
+
+    def is_faster_than(self, other: Row) -> bool:
+        """Return whether this method's job would end sooner by more than the noise."""
+        noise = max(_SAME_SPEED, 2 * math.hypot(self.step_error, other.step_error))
+        return (1 + noise) * self.job_seconds < other.job_seconds
 
 
 def summarize(
@@ -63,8 +72,12 @@ def summarize(
         return Row(method, method.label, problem=problem)
 
     # The first third may compile, choose a method or fill caches.
-    first = steps[(len(steps) - 1) // 3]
-    timed = len(steps) - 1 - (len(steps) - 1) // 3
+    timed = steps[(len(steps) - 1) // 3 :]
+    durations = [end["time"] - start["time"] for start, end in pairwise(timed)]
+    # A stream's steps differ within its period, so the noise is that between blocks of steps.
+    size = math.ceil(len(durations) / _BLOCKS)
+    blocks = [fmean(durations[start : start + size]) for start in range(0, len(durations), size)]
+    sent_bytes = (timed[-1]["sent_bytes"] - timed[0]["sent_bytes"]) / len(durations)
     choice = steps[-1]["choice"]
     losses = [fmean(line["loss"] for line in lines) for lines in zip(*workers, strict=False)]
     return Row(
@@ -72,10 +85,9 @@ def summarize(
         f"{method.label} ({choice})" if choice else method.label,
         losses=[] if is_scaled else losses,
         seconds=[line["time"] - steps[0]["time"] for line in steps],
-        step_seconds=(steps[-1]["time"] - first["time"]) / timed,
-        sent_bytes=0
-        if method.name == ONE_MACHINE
-        else (steps[-1]["sent_bytes"] - first["sent_bytes"]) / timed,
+        step_seconds=fmean(durations),
+        step_error=_estimate_error(blocks) / fmean(durations) if len(blocks) > 1 else 0.0,
+        sent_bytes=0 if method.name == ONE_MACHINE else sent_bytes,
         gpu_bytes=max(own[-1]["gpu_bytes"] for own in workers if own),
         total_steps=job["total_steps"],
     )
@@ -124,7 +136,7 @@ class Comparison:
             )
             if not row.losses:
                 notes.append(
-                    f"{row.label} keeps the loop's smaller batch, so only its time for as many samples counts."
+                    f"{row.label} keeps the loop's smaller batch, so only its time per sample counts."
                 )
             elif not has_loss:
                 notes.append(f"{row.label} was cut short after {len(row.losses)} steps.")
@@ -159,7 +171,10 @@ class Comparison:
         # All methods see the same samples, so the steps are compared in pairs.
         gaps = [ours - other for ours, other in zip(_take_last(row.losses[:steps]), expected, strict=True)]
         size = abs(fmean(expected))
-        is_noise = abs(fmean(gaps)) <= max(2 * _estimate_error(gaps), _SAME_LOSS * size)
+        # One machine and the user's job differ only by chance, as through dropout.
+        exact = [fmean(_take_last(own.losses[:steps])) for own in self._exact if len(own.losses) >= steps]
+        noise = max(2 * _estimate_error(gaps), _SAME_LOSS * size, max(exact) - min(exact))
+        is_noise = abs(fmean(gaps)) <= noise
         return 0.0 if is_noise else fmean(gaps) / size
 
     def give_verdict(self) -> list[str]:
@@ -168,9 +183,9 @@ class Comparison:
             return ["Too few methods have finished for a verdict."]
         gaps = {row.label: self.find_loss_gap(row) for row in self._finished}
         usable = [row for row in self._finished if (gaps[row.label] or 0) <= 0]
-        fastest = min(row.job_seconds for row in usable)
+        fastest = min(usable, key=lambda row: row.job_seconds)
         # Among equals, the first needs the least change.
-        best = next(row for row in usable if row.job_seconds <= _SAME_SPEED * fastest)
+        best = next(row for row in usable if not fastest.is_faster_than(row))
 
         gap = gaps[best.label]
         rivals = [row for row in self._exact if row is not best]
@@ -185,7 +200,7 @@ class Comparison:
             if best not in self._exact:
                 sentences.append(f"Its loss is {_describe_gap(gap)}.")
         for row in self._finished:
-            if _SAME_SPEED * row.job_seconds < best.job_seconds:
+            if row not in usable and row.is_faster_than(best):
                 sentences.append(
                     f"{row.label} is {_describe_speed(row, best)} that, but its loss is "
                     f"{_describe_gap(gaps[row.label] or 0)}. A longer run may close such a gap."
@@ -236,7 +251,7 @@ def _estimate_error(values: Sequence[float]) -> float:
 
 def _describe_speed(row: Row, other: Row) -> str:
     ratio = other.job_seconds / row.job_seconds
-    return "about as fast as" if ratio < _SAME_SPEED else f"{ratio:.1f} times as fast as"
+    return f"{ratio:.1f} times as fast as" if row.is_faster_than(other) else "about as fast as"
 
 
 def _describe_gap(gap: float) -> str:
