@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import time
 from contextlib import ExitStack
 from dataclasses import dataclass
@@ -88,7 +89,7 @@ class CompareCommand:
         self._check_flags()
         methods = parse_methods(self.methods)
         folder = self.output_dir / time.strftime("%Y-%m-%d_%H-%M-%S")
-        with exit_on_signals(), ExitStack() as stack:
+        with exit_on_signals(signal.SIGINT), ExitStack() as stack:
             cluster, conditions = self._emulate_cluster(stack) if self.nodes else self._read_cluster()
             from hf_decentral.tools.bench.compare import compare
             from hf_decentral.tools.bench.compare_nodes import TrialLauncher

@@ -18,6 +18,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 import torch.distributed as dist
+from torch._C._distributed_c10d import PrefixStore, TCPStore
 
 from hf_decentral.errors import LaunchError
 from hf_decentral.job.config.methods import METHOD_SETTINGS
@@ -25,7 +26,7 @@ from hf_decentral.job.config.variables import get_setting_variable
 from hf_decentral.tools.bench.compare_methods import ONE_MACHINE, ComparedMethod, parse_method, say
 from hf_decentral.tools.bench.cores import list_cores
 from hf_decentral.tools.bench.gpu_nodes import Nodes, make_node_environment
-from hf_decentral.tools.bench.launch import reserve_port
+from hf_decentral.tools.bench.launch import exit_if_signalled, reserve_port
 from hf_decentral.tools.bench.namespaces import NamespaceHosts
 
 POLL_SECONDS = 0.2
@@ -77,6 +78,7 @@ class LocalTrial:
 
     def poll(self) -> str | None:
         """Return why the trial has failed, an empty string once it has ended, and None until then."""
+        exit_if_signalled()
         codes = self._nodes.poll()
         self.read()
         last_lines = [own[-1] for _, own in sorted(self.records.items()) if own]
@@ -114,7 +116,7 @@ class TrialLauncher:
             try:
                 while True:
                     self._trials += 1
-                    store = dist.PrefixStore(str(self._trials), self._store)
+                    store = PrefixStore(str(self._trials), self._store)
                     while not store.check(["start"]):
                         time.sleep(POLL_SECONDS)
                     name, steps = json.loads(store.get("start"))
@@ -142,7 +144,7 @@ class TrialLauncher:
         self._trials += 1
         store = None
         if self._store is not None:
-            store = dist.PrefixStore(str(self._trials), self._store)
+            store = PrefixStore(str(self._trials), self._store)
             store.set("start", json.dumps([method.name, steps]))
         followers = range(1, self.cluster.nodes) if store and method.name != ONE_MACHINE else range(0)
         with self._start_locally(method, steps) as local:
@@ -250,7 +252,7 @@ def _connect_nodes(cluster: Cluster) -> Any:
     say(f"Waiting for all {cluster.nodes} nodes at {cluster.address}:{port}.")
     try:
         timeout = timedelta(seconds=_JOIN_SECONDS)
-        store = dist.TCPStore(cluster.address, port, cluster.nodes, cluster.rank == 0, timeout)
+        store = TCPStore(cluster.address, port, cluster.nodes, cluster.rank == 0, timeout)
     except dist.DistError as error:
         raise LaunchError(
             f"the nodes did not meet at {cluster.address}:{port} ({str(error).partition(chr(10))[0]})",

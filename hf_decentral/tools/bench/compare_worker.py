@@ -97,7 +97,7 @@ class StepRecorder:
         if self._method.rank:
             variants.register_powersgd(ddp, self._method.rank)
         else:
-            variants.register_torch_hook(ddp, partial(bf16_compress_hook, None))
+            variants.register_torch_hook(ddp, partial(bf16_compress_hook, ddp.process_group))
         ddp.register_comm_hook = lambda *_, **__: None  # it replaces the script's own hook
         self._has_hook = True
 

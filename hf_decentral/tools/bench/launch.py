@@ -149,15 +149,15 @@ _received_signals: list[int] = []  # signals that asked this process to end
 
 
 @contextmanager
-def exit_on_signals() -> Iterator[None]:
-    """Turn SIGTERM, SIGHUP and SIGUSR1 inside the block into ``SystemExit``, so that cleanup code runs."""
+def exit_on_signals(*more: signal.Signals) -> Iterator[None]:
+    """Turn SIGTERM, SIGHUP, SIGUSR1 and ``more`` into ``SystemExit`` in the block, so that cleanup runs."""
 
     def raise_exit(number: int, frame: object) -> None:
         _received_signals.append(number)
         raise SystemExit(128 + number)
 
     _received_signals.clear()
-    numbers = (signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1)
+    numbers = (signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, *more)
     handled = [number for number in numbers if signal.getsignal(number) != signal.SIG_IGN]  # respect nohup
     before = {number: signal.signal(number, raise_exit) for number in handled}
     try:
@@ -165,6 +165,13 @@ def exit_on_signals() -> Iterator[None]:
     finally:
         for number, handler in before.items():
             signal.signal(number, handler)
+        _received_signals.clear()
+
+
+def exit_if_signalled() -> None:
+    """Raise the ``SystemExit`` of :func:`exit_on_signals` again, since Python swallows one during a fork."""
+    if _received_signals:
+        raise SystemExit(128 + _received_signals[0])
 
 
 def _make_common_worker_environment(hosts: Hosts, workers: int, workers_per_host: int) -> dict[str, str]:
@@ -213,8 +220,7 @@ def _make_kill_on_parent_exit_hook() -> Callable[[], None] | None:
 def _wait_for_workers(workers: Sequence[subprocess.Popen[bytes]]) -> int | None:
     """Wait until all workers succeed or one fails; return the failed one's rank, or None."""
     while True:
-        if _received_signals:  # a SystemExit raised during a fork is swallowed, so raise it again
-            raise SystemExit(128 + _received_signals[0])
+        exit_if_signalled()
         codes = [worker.poll() for worker in workers]
         failed = next((rank for rank, code in enumerate(codes) if code), None)
         if failed is not None or all(code == 0 for code in codes):

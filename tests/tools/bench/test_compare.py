@@ -32,7 +32,7 @@ arguments = TrainingArguments(
     "out", max_steps=500, learning_rate=0.03, save_steps=2, eval_strategy="steps", eval_steps=2,
     load_best_model_at_end=True, push_to_hub=True, hub_model_id="nobody/nothing", report_to="tensorboard",
 )
-trainer = Trainer(model, arguments, train_dataset=rows, eval_dataset=rows, callbacks=[EarlyStoppingCallback()])
+trainer = Trainer(model, arguments, None, rows, rows, callbacks=[EarlyStoppingCallback()])
 trainer.train(resume_from_checkpoint="out/checkpoint-1")
 trainer.save_model()
 """
