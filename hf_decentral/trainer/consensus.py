@@ -57,14 +57,14 @@ class WorkerMetrics:
         # Each worker's share of a step's tokens is summed here, over the steps since the last log entry.
         self._token_shares: list[float] = []
         self._steps_since_log = 0
-        self._sent_bytes_at_start = 0.0
-        self._waited_seconds_at_start = 0.0
+        self._logged_bytes = 0.0
+        self._logged_seconds = 0.0
         self._logged_topology: object = None  # The log names each choice of `--topology auto` once.
 
     def reset_counters(self, plugin: DecentralizedPlugin) -> None:
         """Start counting sent bytes and waiting time."""
-        self._sent_bytes_at_start = plugin.sent_bytes
-        self._waited_seconds_at_start = plugin.waited_seconds
+        self._logged_bytes = plugin.sent_bytes
+        self._logged_seconds = plugin.waited_seconds
         self._token_shares = []
         self._steps_since_log = 0
         self.pop_loss_weight()
@@ -116,8 +116,12 @@ class WorkerMetrics:
 
         if with_consensus_distance:
             metrics["consensus_distance"] = estimate_consensus_distance(plugin)
-        metrics["sent_bytes"] = plugin.sent_bytes - self._sent_bytes_at_start
-        metrics["waited_seconds"] = plugin.waited_seconds - self._waited_seconds_at_start
+        sent_bytes = plugin.sent_bytes
+        waited_seconds = plugin.waited_seconds
+        metrics["sent_bytes"] = sent_bytes - self._logged_bytes
+        metrics["waited_seconds"] = waited_seconds - self._logged_seconds
+        self._logged_bytes = sent_bytes
+        self._logged_seconds = waited_seconds
         if plugin.auto is not None and plugin.auto.chosen not in (None, self._logged_topology):
             self._logged_topology = plugin.auto.chosen
             metrics |= {"topology": plugin.topology, "averaging": plugin.averaging}

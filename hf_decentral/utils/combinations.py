@@ -63,14 +63,16 @@ REFUSED = {
     GOSSIP: {
         "a DDP script": Conflict(
             "DistributedDataParallel averages gradients, so it cannot gossip",
-            "use the topology allreduce, or replace the wrapper by hf_decentral.decentralize(optimizer)",
+            "use `method: auto`, or replace the wrapper by hf_decentral.decentralize(optimizer)",
         ),
         "AdaLoRA": Conflict(
             "each worker would keep other ranks, which it chooses by its own gradients",
             "use `method: compression`, or LoRA",
         ),
         "look_ahead": Conflict("only All-Reduce looks ahead", "use topology='allreduce', or look_ahead=0"),
-        "--auto_find_batch_size": Conflict("it restarts only the worker that ran out of memory"),
+        "--auto_find_batch_size": Conflict(
+            "it restarts only the worker that ran out of memory", "use `method: auto`, or leave that flag out"
+        ),
         "DataParallel": Conflict(
             "each GPU needs a process and a replica of its own",
             "start with `accelerate launch` or `torchrun`, or make one GPU visible (CUDA_VISIBLE_DEVICES=0)",

@@ -38,7 +38,7 @@ def test_trl_sft(tmp_path):
     )
     assert ended.returncode == 0, ended.stderr
     assert "guides/your_script.md#trl" not in ended.stderr  # its metrics are deferred to the log lines
-    last = json.loads((tmp_path / "out/checkpoint-12/trainer_state.json").read_text())["log_history"][-1]
+    lines = json.loads((tmp_path / "out/checkpoint-12/trainer_state.json").read_text())["log_history"]
     gradient_bytes = 4 * GPT2LMHeadModel(config).num_parameters()
-    assert 0 < last["sent_bytes"] / 12 < gradient_bytes / 5
-    assert last["loss"] < 0.3  # guessing gives 1.39
+    assert 0 < sum(line["sent_bytes"] for line in lines) / 12 < gradient_bytes / 5
+    assert lines[-1]["loss"] < 0.3  # guessing gives 1.39

@@ -113,7 +113,7 @@ def test_logs_tell_of_all_workers(tmp_path: Path) -> None:
     for line in lines:
         assert line["loss_worker_min"] < line["loss"] < line["loss_worker_max"]
         assert line["consensus_distance"] > 0 and line["sent_bytes"] > 0 and line["waited_seconds"] >= 0
-    assert lines[0]["sent_bytes"] < lines[-1]["sent_bytes"]
+    assert lines[1]["sent_bytes"] == lines[2]["sent_bytes"]
 
 
 def _evaluated(rank: int, folder: str) -> dict[str, Any]:

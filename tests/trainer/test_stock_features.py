@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+from itertools import accumulate
 from pathlib import Path
 from typing import Any
 
@@ -241,7 +242,7 @@ def test_a_trainer_may_train_twice_and_restarts_its_counters(tmp_path: Path) -> 
     assert torch.equal(after, second[1][0]) and not torch.equal(before, after)
     size = after.numel() * after.element_size()
     # On two workers a round sends the model once. That before the first step was under way already.
-    assert [line["sent_bytes"] for line in logs] == [size * line["step"] for line in logs]
+    assert list(accumulate(line["sent_bytes"] for line in logs)) == [size * line["step"] for line in logs]
     assert all(line["waited_seconds"] >= 0 for line in logs)
 
 

@@ -190,6 +190,8 @@ def verify_file_checksums(
         UnusableCheckpointError: a file is missing or damaged.
     """
     manifest = read_manifest(folder)
+    if not manifest and (folder / MANIFEST).exists():
+        raise UnusableCheckpointError(f"{MANIFEST} is damaged: it cannot be read as a JSON object")
     if not manifest:
         raise UnusableCheckpointError(f"{folder} holds no {MANIFEST}, which every complete checkpoint has")
     checksums = manifest["crc32"]

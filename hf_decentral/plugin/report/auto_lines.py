@@ -68,7 +68,7 @@ def describe_choice(
         return [f"{opening}. Using {method}, as before the checkpoint."]
     first = f"{opening}. Using {method}."
     if choice.obstacle:
-        first += f" A faster method is ruled out by {choice.obstacle}."
+        first += f" There is a faster method, but `auto` does not use it with {choice.obstacle}."
     if not choice.step_seconds:
         return [first]
 

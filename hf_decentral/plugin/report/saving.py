@@ -77,4 +77,6 @@ def _estimate_stock_training(
         wait = stock.predict_even_step(sent, machines, slowest, bandwidth) - slowest
     wait += max(0.0, slowest - local.compute_seconds)
     outside_steps = times.spent["evaluation"] + times.spent["checkpoints"] - sum(summary.reads)
-    return times.spent["computing"] + summary.job_steps * wait + max(0.0, outside_steps)
+    # The script's own collectives would take as long in the stock job.
+    work = times.spent["computing"] + times.spent["collectives"]
+    return work + summary.job_steps * wait + max(0.0, outside_steps)

@@ -35,11 +35,11 @@ def find_unmeasured_feature(models: Sequence[nn.Module], num_optimizers: int) ->
         return SEVERAL_OPTIMIZERS
     for model in models:
         if not trains_language_model(model):
-            return "other models than the generative language models of transformers"
+            return "this kind of model"
         shapes = get_trainable_shapes(model)
         is_measured = adapters.find_adapter_rank(shapes) and adapters.is_measured_adapter(shapes)
         if adapters.find_adapter_matrices(shapes) and not is_measured:
-            return "other adapters than LoRA and DoRA on the blocks' linear layers alone"
+            return "this kind of adapter"
     return find_gradient_edits(models)
 
 

@@ -297,7 +297,7 @@ def count_sent_bytes(folder, **options):
     trainer = make_trainer(folder, suffix=" wide", gradient_accumulation_steps=1, **options)
     trainer.train()
     count = sum(weight.numel() for weight in read_weights(trainer.model).values())
-    return trainer.state.log_history[-2]["sent_bytes"] / count / runs.STEPS
+    return sum(line.get("sent_bytes", 0) for line in trainer.state.log_history) / count / runs.STEPS
 
 
 def choose_automatically(folder, link=None, **options):

@@ -233,7 +233,7 @@ def choose_and_resume(rank, folder):
     assert chosen[4] == "int4"
     trainer, printed = train(folder, SLOW, variant="adalora", hosts="1,1", max_steps=6)
     assert trainer.plugin.handler.state.chosen_formats == ["int4"]
-    assert rank or "not measured for other adapters" in printed
+    assert rank or "not measured for this kind of adapter" in printed
 
 
 def choose_the_idle_link(rank, folder):

@@ -371,7 +371,11 @@ def test_a_save_inside_an_accumulation_has_the_optimizers_weights(results):
 
 def test_auto_trains_another_kind_of_model_as_int4_does(results):
     weight, chosen, printed = results["other model auto"][0]
-    assert chosen == ["int4"] and "not measured for other models" in printed and "could save" not in printed
+    assert (
+        chosen == ["int4"]
+        and "not measured for this kind of model" in printed
+        and "could save" not in printed
+    )
     runs.assert_close(weight, results["other model int4"][0][0])
 
 

@@ -39,7 +39,9 @@ def test_a_choice_takes_three_lines():
         "hf-decentral: The loss at each step should stay the same.",
     ]
     first, _, _ = describe_choice(INT4._replace(obstacle="several optimizers"), STATE)
-    assert first.endswith("your AdamW. A faster method is ruled out by several optimizers.")
+    assert first.endswith(
+        "your AdamW. There is a faster method, but `auto` does not use it with several optimizers."
+    )
 
 
 @pytest.mark.parametrize(
@@ -112,6 +114,13 @@ def test_the_saving_counts_the_steps_and_both_starts():
     assert "take about 70 min" in describe_saving(slower, choice, 120_000_000)
     for untimed in (Choice("int4", is_from_checkpoint=True), None):
         assert "Saved about 4" in describe_saving(summarize(), untimed, 0)  # 3 MB take 3 s in each step
+
+
+def test_the_scripts_own_collectives_count_in_both_jobs():
+    summary = summarize()
+    summary.times.spent["collectives"] = 3000.0
+    line = describe_saving(summary, Choice("int4", 4.1, 1.0, 6.4, 4.0), 120_000_000)
+    assert "Saved about 40 min: training took 70 min" in line and "about 110 min" in line
 
 
 def test_the_saving_counts_further_steps_and_admits_a_loss():
