@@ -19,7 +19,7 @@ from hf_decentral.job.config.options import option
 from hf_decentral.job.planner.units import format_link_rate, normalize_bit_rate_flag
 from hf_decentral.script_patches.lookup import check_script_exists, find_runnable_module_spec
 from hf_decentral.startup import find_default_launcher_config, find_optim_flag
-from hf_decentral.tools.bench.compare_methods import DEFAULT_METHODS, parse_methods, say
+from hf_decentral.tools.bench.compare_methods import DEFAULT_METHODS, FEWEST_STEPS, parse_methods, say
 from hf_decentral.tools.bench.cores import list_cores
 from hf_decentral.tools.bench.launch import exit_on_signals
 from hf_decentral.tools.experiments.catalog import find_bundled_file
@@ -116,6 +116,12 @@ class CompareCommand:
                 "expected your job as it runs without this package; the method gossip adds that optimizer",
                 "leave that flag out",
             )
+        if self.script[0] in DEFAULT_METHODS:
+            raise SettingsError(
+                f"the method {self.script[0]} stands in the place of the script",
+                "expected commas between the methods, and no spaces",
+                f"give --methods {self.methods},{self.script[0]}",
+            )
         if self.module:
             find_runnable_module_spec(self.script[0])
             return ["-m", *self.script]
@@ -127,8 +133,8 @@ class CompareCommand:
             raise SettingsError(
                 "--steps was given with --minutes", "each sets the length of the trials", "leave one out"
             )
-        if self.steps is not None and self.steps < 2:
-            raise out_of_range_error("--steps", self.steps, "2 or more", "give 200")
+        if self.steps is not None and self.steps < FEWEST_STEPS:
+            raise out_of_range_error("--steps", self.steps, f"{FEWEST_STEPS} or more", "give 200")
         if self.minutes is not None and not 0 < self.minutes <= 10_000:
             raise out_of_range_error("--minutes", self.minutes, "more than 0, up to 10,000", "give 10")
         if self.mixed_precision not in (None, "no", "fp16", "bf16", "fp8"):
@@ -230,13 +236,19 @@ def _divide_processes(processes: int, nodes: int) -> int:
 
 def _count_gpus(settings: dict[str, Any]) -> int:
     """Return the GPUs of this machine, or 0 if the launch file asks for CPUs."""
-    if settings.get("use_cpu") is True:
-        return 0
     import torch
 
-    if not torch.cuda.is_available():
+    asks_for_cpus = settings.get("use_cpu") is True
+    if not (asks_for_cpus or torch.cuda.is_available()):
         check_gpus_are_usable()
-    return torch.cuda.device_count()
+    gpus = 0 if asks_for_cpus else torch.cuda.device_count()
+    if not gpus and settings.get("distributed_type") in ("FSDP", "DEEPSPEED"):
+        raise SettingsError(
+            f"the config file asks for {settings['distributed_type']}, and the comparison would run on CPUs",
+            "expected GPUs, since on CPUs Accelerate would run your job under DDP instead",
+            "run it on a machine with a GPU, or leave out --config_file to compare under DDP",
+        )
+    return gpus
 
 
 def register_command(app: typer.Typer) -> None:

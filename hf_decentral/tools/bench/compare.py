@@ -10,7 +10,14 @@ from pathlib import Path
 from tqdm import tqdm
 
 from hf_decentral.errors import LaunchError
-from hf_decentral.tools.bench.compare_methods import ONE_MACHINE, STOCK, ComparedMethod, parse_method, say
+from hf_decentral.tools.bench.compare_methods import (
+    FEWEST_STEPS,
+    ONE_MACHINE,
+    STOCK,
+    ComparedMethod,
+    parse_method,
+    say,
+)
 from hf_decentral.tools.bench.compare_nodes import POLL_SECONDS, TrialLauncher
 from hf_decentral.tools.bench.compare_results import Comparison, Row, summarize
 from hf_decentral.utils.files import to_jsonable, write_json
@@ -18,8 +25,7 @@ from hf_decentral.utils.log import format_seconds
 
 DEFAULT_STEPS = 200
 DEFAULT_MINUTES = 10
-_FEWEST_STEPS = 4
-_FEWEST_STEPS_OF_OURS = 18  # The first third is not timed, and `auto` chooses within six steps.
+_FEWEST_STOCK_STEPS = 4
 _FAR_SLOWER = 2.5  # times the first method's time
 _STALL_SECONDS = 900  # without a step
 
@@ -36,7 +42,9 @@ def compare(
 
     Without ``steps``, the first method that runs sets their number by its share of the ``minutes``.
     """
-    say(conditions)
+    say(
+        f"{conditions}\nEach of the {len(methods)} methods starts your script anew, and loads its model and data."
+    )
     is_timed = steps is None
     if steps is None:
         steps = 10**9 if minutes else DEFAULT_STEPS
@@ -79,7 +87,7 @@ def _run_trial(
     ``sets_length`` or is needed to judge the others' loss, once its time is over.
     """
     nodes = launcher.cluster.nodes
-    fewest = _FEWEST_STEPS_OF_OURS if method.settings else _FEWEST_STEPS
+    fewest = FEWEST_STEPS if method.settings or sets_length else _FEWEST_STOCK_STEPS
     total = steps if steps < 10**9 else None
     with (
         launcher.start(method, steps) as trial,

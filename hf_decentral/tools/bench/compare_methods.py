@@ -13,6 +13,7 @@ from hf_decentral.utils.files import make_console
 STOCK = "stock"
 ONE_MACHINE = "one_machine"
 DEFAULT_METHODS = ONE_MACHINE, STOCK, "bf16_hook", "powersgd", "auto", "gossip"
+FEWEST_STEPS = 20  # The first third is not timed, and `auto` chooses within six steps.
 _POWERSGD_RANK = 32  # what Vogels et al. 2019 (arXiv 1905.13727) needed for a transformer's loss
 
 
@@ -39,7 +40,7 @@ class ComparedMethod(NamedTuple):
         if self.settings:
             return "Use " + " and ".join(f"`decentral_{name}: {value}`" for name, value in self.settings)
         if self.hook:
-            return f"Use torch's {self.label}, which needs no other package"
+            return f"Use torch's {self.label}"
         return "Keep your job as it is" if self.name == STOCK else "Train on one machine"
 
 

@@ -26,10 +26,11 @@ from hf_decentral.job.config.variables import get_setting_variable
 from hf_decentral.tools.bench.compare_methods import ONE_MACHINE, ComparedMethod, parse_method, say
 from hf_decentral.tools.bench.cores import list_cores
 from hf_decentral.tools.bench.gpu_nodes import Nodes, make_node_environment
+from hf_decentral.tools.bench.harmless import remove_new_files
 from hf_decentral.tools.bench.launch import exit_if_signalled, reserve_port
 from hf_decentral.tools.bench.namespaces import NamespaceHosts
 
-POLL_SECONDS = 0.2
+POLL_SECONDS = 0.5
 _JOIN_SECONDS = 900  # as long as torchrun waits for its nodes
 _ANSWER_SECONDS = 60
 Record = dict[str, Any]
@@ -172,8 +173,11 @@ class TrialLauncher:
             (folder / "trial.json").write_text(json.dumps(trial), encoding="utf-8")
             commands = [self._build_command(rank, nodes, folder) for rank in local_ranks]
             environments = [self._build_environment(rank, is_alone, method) for rank in local_ranks]
-            with Nodes(method.name, self.logs, commands, environments, Path.cwd()) as running:
-                yield LocalTrial(running, folder, len(commands) * cluster.workers_per_node)
+            try:
+                with Nodes(method.name, self.logs, commands, environments, Path.cwd()) as running:
+                    yield LocalTrial(running, folder, len(commands) * cluster.workers_per_node)
+            finally:
+                remove_new_files(folder)
 
     def _build_command(self, rank: int, nodes: int, folder: Path) -> list[str]:
         cluster = self.cluster

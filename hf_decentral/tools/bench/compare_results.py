@@ -16,6 +16,7 @@ from hf_decentral.utils.log import format_duration, format_seconds, format_with_
 FEWEST_JUDGED_STEPS = 50
 _LOSS_WINDOW = 0.2  # the last share of the steps, whose losses are averaged
 _SAME_LOSS = 0.005  # of the loss; two seeds of a short run differ by about that much
+_LARGEST_CHANCE = 0.05  # of the loss
 _SAME_SPEED = 0.05  # of the time
 _BLOCKS = 5  # of steps, between which the noise in their time is measured
 
@@ -154,28 +155,26 @@ class Comparison:
         """
         if row in self._exact:
             return 0.0
-        if not all(map(math.isfinite, row.losses[-1:])):
-            return math.inf
+        if not all(map(math.isfinite, row.losses)):
+            return math.inf if all(map(math.isfinite, self._reference)) else None
         steps = min(len(row.losses), len(self._reference))
-        if steps < FEWEST_JUDGED_STEPS:
+        if steps < FEWEST_JUDGED_STEPS or not all(map(math.isfinite, self._reference)):
             return None
         expected = _take_last(self._reference[:steps])
-        early = self._reference[: len(expected)]
-        if not all(map(math.isfinite, [*early, *expected, *_take_last(row.losses[:steps])])):
-            return None
-        # Where the job itself has learned nothing yet, a method that learns nothing would look as good.
-        if fmean(early) - fmean(expected) <= 2 * math.hypot(
-            _estimate_error(early), _estimate_error(expected)
-        ):
-            return None
+        size = abs(fmean(expected))
         # All methods see the same samples, so the steps are compared in pairs.
         gaps = [ours - other for ours, other in zip(_take_last(row.losses[:steps]), expected, strict=True)]
-        size = abs(fmean(expected))
-        # One machine and the user's job differ only by chance, as through dropout.
+        # One machine and the user's job should differ only by chance, as through dropout.
         exact = [fmean(_take_last(own.losses[:steps])) for own in self._exact if len(own.losses) >= steps]
-        noise = max(2 * _estimate_error(gaps), _SAME_LOSS * size, max(exact) - min(exact))
-        is_noise = abs(fmean(gaps)) <= noise
-        return 0.0 if is_noise else fmean(gaps) / size
+        chance = min(max(exact) - min(exact), _LARGEST_CHANCE * size)
+        if abs(fmean(gaps)) > max(2 * _estimate_error(gaps), _SAME_LOSS * size, chance):
+            return fmean(gaps) / size
+        # Where the job itself has learned nothing yet, a method that learns nothing would look as good.
+        early = self._reference[: len(expected)]
+        has_learned = fmean(early) - fmean(expected) > 2 * math.hypot(
+            *map(_estimate_error, (early, expected))
+        )
+        return 0.0 if has_learned else None
 
     def give_verdict(self) -> list[str]:
         """Return sentences on what to use: the fastest method whose loss is not known to be worse."""
@@ -183,28 +182,39 @@ class Comparison:
             return ["Too few methods have finished for a verdict."]
         gaps = {row.label: self.find_loss_gap(row) for row in self._finished}
         usable = [row for row in self._finished if (gaps[row.label] or 0) <= 0]
-        fastest = min(usable, key=lambda row: row.job_seconds)
-        # Among equals, the first needs the least change.
-        best = next(row for row in usable if not fastest.is_faster_than(row))
-
+        best = _choose_fastest(usable)
         gap = gaps[best.label]
         rivals = [row for row in self._exact if row is not best]
         speeds = ", and ".join(f"{_describe_speed(best, row)} {row.label}" for row in rivals)
         if gap is None:
+            has_steps = min(len(best.losses), len(self._reference)) >= FEWEST_JUDGED_STEPS
+            if has_steps:
+                reason = "It equals your job's so far, but that has hardly fallen"
+            else:
+                reason = f"That takes {FEWEST_JUDGED_STEPS} steps of it, and of your job or one machine"
             sentences = [
-                f"{best.label} is the fastest: {speeds}.",
-                "This trial is too short to judge its loss. Give more --steps or --minutes.",
+                f"{best.label} is the fastest: {speeds}. {best.method.advice} to try it.",
+                f"This trial is too short to judge its loss. {reason}. Give more --steps or --minutes.",
             ]
+            judged = _choose_fastest([row for row in usable if gaps[row.label] is not None])
+            if judged not in self._exact:
+                sentences.append(f"Of the methods that were judged, {judged.label} is the fastest.")
         else:
             sentences = [f"{best.method.advice}. It is {speeds}." if speeds else f"{best.method.advice}."]
             if best not in self._exact:
                 sentences.append(f"Its loss is {_describe_gap(gap)}.")
+        on_all_nodes = [row for row in usable if row.method.name != ONE_MACHINE]
+        if best.method.name == ONE_MACHINE and on_all_nodes:
+            sentences.append(f"If you need all nodes, {_choose_fastest(on_all_nodes).label} is the fastest.")
+
         for row in self._finished:
             if row not in usable and row.is_faster_than(best):
                 sentences.append(
-                    f"{row.label} is {_describe_speed(row, best)} that, but its loss is "
-                    f"{_describe_gap(gaps[row.label] or 0)}. A longer run may close such a gap."
+                    f"{row.label} is {_describe_speed(row, best)} {best.label}, but its loss is "
+                    f"{_describe_gap(gaps[row.label] or 0)}. Short trials can overstate such a gap."
                 )
+            elif row in usable and (1 + _SAME_SPEED) * row.job_seconds < best.job_seconds:
+                sentences.append(f"{row.label} may be faster, but the times vary too much to tell.")
         return sentences
 
     def to_json(self) -> dict[str, Any]:
@@ -238,6 +248,12 @@ class Comparison:
         if self.steps:
             over_steps.legend()
         figure.savefig(path, dpi=120)
+
+
+def _choose_fastest(rows: Sequence[Row]) -> Row:
+    """Return the first row that is as fast as any, within the noise. Earlier rows need less change."""
+    fastest = min(rows, key=lambda row: row.job_seconds)
+    return next(row for row in rows if not fastest.is_faster_than(row))
 
 
 def _take_last[T](values: Sequence[T]) -> Sequence[T]:

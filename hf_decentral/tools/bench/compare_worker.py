@@ -27,7 +27,7 @@ from hf_decentral.script_patches.deferred import call_after_import
 from hf_decentral.script_patches.methods import Method, replace_method
 from hf_decentral.tools.bench import variants
 from hf_decentral.tools.bench.compare_methods import ComparedMethod, parse_method
-from hf_decentral.tools.bench.harmless import make_script_harmless, skip_tensor_files
+from hf_decentral.tools.bench.harmless import FileGuard, make_script_harmless
 from hf_decentral.utils.method_wrappers import AcceleratorLayer, install_wrappers, wraps_method
 
 
@@ -39,9 +39,12 @@ class StepRecorder:
         machines: how many machines' samples this one must train on in a step.
     """
 
-    def __init__(self, path: Path, method: ComparedMethod, steps: int, machines: int) -> None:
+    def __init__(
+        self, path: Path, method: ComparedMethod, steps: int, machines: int, guard: FileGuard
+    ) -> None:
         self._file = path.open("w", encoding="utf-8", buffering=1)
         self._method = method
+        self._guard = guard
         self._last_step = steps
         self._machines = machines
         self._launcher = os.getppid()
@@ -52,6 +55,7 @@ class StepRecorder:
         self._trainer: Any = None
         self._accelerator: Any = None
         self._has_hook = False
+        self._was_synced = False
 
     def patch_libraries(self) -> None:
         """Patch each library once the script imports it."""
@@ -131,6 +135,10 @@ class StepRecorder:
                 "FSDP and DeepSpeed average the gradients themselves",
                 "leave this method out of --methods",
             )
+        self._guard.is_training = True
+        if self._was_synced and self._accelerator.optimizer_step_was_skipped:  # by fp16's GradScaler
+            self._end_step()
+        self._was_synced = self._accelerator.sync_gradients
         share = loss.detach().float().mean()
         if self._trainer is None:  # A Trainer has divided it already.
             share = share / self._accelerator.gradient_accumulation_steps
@@ -144,7 +152,6 @@ class StepRecorder:
             return
         self._steps += 1
         if self._steps == 1:
-            skip_tensor_files()
             total = self._trainer.state.max_steps if self._trainer else None
             self.write({"is_trainer": self._trainer is not None, "total_steps": total})
         # Waiting for a GPU's loss would keep the host from running ahead, and slow the step.
@@ -201,8 +208,8 @@ def main() -> None:
     trial = json.loads((folder / "trial.json").read_bytes())
     method = parse_method(trial["method"])
     path = folder / f"{os.environ.get('RANK', '0')}.jsonl"
-    recorder = StepRecorder(path, method, trial["steps"], trial["machines"])
-    make_script_harmless(folder / "output", trial["began"])
+    guard = make_script_harmless(folder, trial["began"])
+    recorder = StepRecorder(path, method, trial["steps"], trial["machines"], guard)
     recorder.patch_libraries()
     try:
         if method.settings:

@@ -1,15 +1,18 @@
 """Keep the trial of a user's script from saving, resuming, uploading or tracking anything.
 
-The libraries' ways to do so are turned off. Whatever else the script writes, it changes no older file.
+The libraries' ways to do so are turned off. Whatever else the script writes, it changes no older file,
+and what it creates while it trains is removed afterwards.
 """
 
 from __future__ import annotations
 
 import builtins
 import io
+import json
 import os
 import shutil
 import sys
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -22,50 +25,41 @@ from hf_decentral.script_patches.single_gpu.services import HubPatches
 from hf_decentral.utils.method_wrappers import AcceleratorLayer, TrainerLayer, install_wrappers, wraps_method
 
 _VARIABLES = {"HF_DECENTRAL_RESUME": "", "WANDB_MODE": "disabled", "COMET_MODE": "DISABLED"}
-_CACHE_VARIABLES = "XDG_CACHE_HOME", "HF_HOME", "HF_HUB_CACHE", "HF_DATASETS_CACHE"
+_CACHE_VARIABLES = (
+    "XDG_CACHE_HOME",
+    "HF_HOME",
+    "HF_HUB_CACHE",
+    "HF_DATASETS_CACHE",
+    "TRITON_CACHE_DIR",
+    "TORCHINDUCTOR_CACHE_DIR",
+)
+_CACHES = "~/.cache", "~/.triton", "/proc", "/sys", "/dev"
 _NEVER = 10**12  # steps
 
 
-def make_script_harmless(scratch: Path, began: float) -> None:
+def make_script_harmless(scratch: Path, began: float) -> FileGuard:
     """Patch each library once the script imports it.
 
     Args:
-        scratch: the folder that replaces a Trainer's ``output_dir``.
+        scratch: a folder for the trial's own files, and for a Trainer's ``output_dir``.
         began: files from before this time are protected.
     """
     os.environ.update(_VARIABLES)
-    _protect_older_files(began)
+    guard = FileGuard(scratch, began)
+    guard.install()
     HubPatches(may_upload=lambda: False)
     call_after_import("accelerate.accelerator", _patch_accelerator)
-    call_after_import("transformers.training_args", partial(_patch_arguments, scratch))
-    call_after_import("transformers.trainer", partial(_patch_trainer, scratch))
+    call_after_import("transformers.training_args", partial(_patch_arguments, scratch / "output"))
+    call_after_import("transformers.trainer", partial(_patch_trainer, scratch / "output"))
     for module, kind in FOLDER_SAVERS.items():
         call_after_import(module, partial(_skip_save_pretrained, module, kind))
-
-
-def skip_tensor_files() -> None:
-    """Write no tensors to files from now on. Before training, a script may still cache its data so."""
-    for module, (function, keyword) in FILE_SAVERS.items():
-        call_after_import(module, partial(_skip_files_of, module, function, keyword))
-
-
-def _skip(*args: Any, **kwargs: Any) -> None:
-    """Stand in for a method that would harm."""
+    return guard
 
 
 def _skip_save_pretrained(module: str, kind: str) -> None:
     owner = getattr(sys.modules[module], kind, object)
     if hasattr(owner, "save_pretrained"):
-        replace_method(owner, "save_pretrained", _skip)
-
-
-def _skip_files_of(module: str, function: str, keyword: str) -> None:
-    def save(original: Method, *args: Any, **kwargs: Any) -> None:
-        target = args[1] if len(args) > 1 else kwargs.get(keyword)
-        if not isinstance(target, str | os.PathLike):  # such as a buffer for pickling
-            original(*args, **kwargs)
-
-    replace_function(sys.modules[module], function, save)
+        replace_method(owner, "save_pretrained", lambda *_, **__: None)
 
 
 @wraps_method(AcceleratorLayer.CALIBRATION, "save_state", "load_state", "save_model")
@@ -122,37 +116,78 @@ def _patch_trainer(scratch: Path) -> None:
     replace_method(sys.modules["transformers.trainer"].Trainer, "__init__", initialize)
 
 
-def _protect_older_files(began: float) -> None:
-    """Discard writes to older files, and skip their removal, as in a rotation of checkpoints."""
-    caches = [os.environ.get(name) for name in _CACHE_VARIABLES]
-    folders = [
-        Path(folder).expanduser().resolve() for folder in ("~/.cache", "/proc", "/sys", *caches) if folder
-    ]
+class FileGuard:
+    """Discards writes to older files, and skips their removal, as in a rotation of checkpoints.
 
-    def is_protected(path: object) -> bool:
+    Attributes:
+        is_training: from then on, no tensors are saved, and new files are listed for
+            :func:`remove_new_files`. Before, a script may be caching its data.
+    """
+
+    def __init__(self, scratch: Path, began: float) -> None:
+        self._began = began
+        folders = [*_CACHES, scratch, *(os.environ.get(name) for name in _CACHE_VARIABLES)]
+        self._free_folders = [Path(folder).expanduser().resolve() for folder in folders if folder]
+        self._new_files = (scratch / f"{os.getpid()}.new").open("w", encoding="utf-8", buffering=1)
+        self.is_training = False
+
+    def install(self) -> None:
+        """Patch Python's functions, and those that write tensors without them."""
+        replace_function(builtins, "open", self._open)
+        replace_function(io, "open", self._open)
+        replace_function(os, "remove unlink rename replace utime chmod mkdir", self._change)
+        replace_function(shutil, "rmtree", self._change)
+        for module, (function, keyword) in FILE_SAVERS.items():
+            call_after_import(module, partial(self._patch_saver, module, function, keyword))
+
+    def _patch_saver(self, module: str, function: str, keyword: str) -> None:
+        def save(original: Method, *args: Any, **kwargs: Any) -> None:
+            path = self._resolve(args[1] if len(args) > 1 else kwargs.get(keyword))
+            if path is None or not (self.is_training or self._is_older(path)):
+                original(*args, **kwargs)
+
+        replace_function(sys.modules[module], function, save)
+
+    def _resolve(self, path: object) -> Path | None:
+        """Return the path, unless it is a cache's, or no path at all."""
         if not isinstance(path, str | bytes | os.PathLike):
-            return False
+            return None
         resolved = Path(os.fsdecode(path)).resolve()
-        is_download = resolved.suffix == ".incomplete"
-        if is_download or any(resolved.is_relative_to(folder) for folder in folders):
-            return False
-        files = resolved.rglob("*") if resolved.is_dir() else [resolved]
-        return any(file.is_file() and file.stat().st_mtime < began for file in files)
+        is_cache = resolved.suffix == ".incomplete" or "/torchinductor_" in str(resolved)
+        return None if is_cache or any(map(resolved.is_relative_to, self._free_folders)) else resolved
 
-    def open_file(original: Method, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
-        if set(mode) & set("wa+") and is_protected(file):
+    def _is_older(self, path: Path) -> bool:
+        files = path.rglob("*") if path.is_dir() else [path]
+        return any(file.is_file() and file.stat().st_mtime < self._began for file in files)
+
+    def _list_if_new(self, path: Path) -> None:
+        if self.is_training and not path.exists():
+            self._new_files.write(json.dumps(str(path)) + "\n")
+
+    def _open(self, original: Method, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
+        path = self._resolve(file) if set(mode) & set("wxa+") else None
+        if path and path.is_file() and self._is_older(path) and "x" not in mode:
             if "w" in mode:
                 return original(os.devnull, mode, *args, **kwargs)
             with TemporaryDirectory() as folder:  # the script may read what is there
-                return original(shutil.copy(file, folder), mode, *args, **kwargs)
+                return original(shutil.copy(path, folder), mode, *args, **kwargs)
+        if path:
+            self._list_if_new(path)
         return original(file, mode, *args, **kwargs)
 
-    def change(original: Method, *paths: Any, **kwargs: Any) -> None:
+    def _change(self, original: Method, *args: Any, **kwargs: Any) -> None:
         is_inside_rmtree = kwargs.get("dir_fd") is not None
-        if is_inside_rmtree or not any(map(is_protected, [*paths, *kwargs.values()])):
-            original(*paths, **kwargs)
+        paths = [] if is_inside_rmtree else list(filter(None, map(self._resolve, [*args, *kwargs.values()])))
+        if original.__name__ == "mkdir" or not any(map(self._is_older, paths)):
+            for path in paths:
+                self._list_if_new(path)
+            original(*args, **kwargs)
 
-    replace_function(builtins, "open", open_file)
-    replace_function(io, "open", open_file)
-    replace_function(os, "remove unlink rename replace", change)
-    replace_function(shutil, "rmtree", change)
+
+def remove_new_files(scratch: Path) -> None:
+    """Remove what the ended workers have created while they trained, such as the rest of a checkpoint."""
+    paths = [json.loads(line) for file in scratch.glob("*.new") for line in file.read_bytes().splitlines()]
+    for path in sorted(set(paths), reverse=True):  # a folder after its files
+        with suppress(OSError):  # A folder stays if another program has written to it.
+            remove = os.rmdir if os.path.isdir(path) else os.remove
+            remove(path)

@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 import time
+from pathlib import Path
 
 import pytest
 
@@ -17,6 +18,7 @@ from hf_decentral.tools.bench.compare_results import Comparison, summarize
 from hf_decentral.tools.bench.launch import reserve_port
 from tests.tools.bench import typed
 
+FSDP_CONFIG = Path(__file__).parents[3] / "accelerate_configs/auto_fsdp.yaml"
 EMULATED = "--nodes 2 --link 1gbit"
 MODEL = """
 import os, pathlib, shutil, torch
@@ -38,6 +40,9 @@ trainer.save_model()
 """
 LOOP = """
 from accelerate import Accelerator
+from safetensors.torch import save_file
+torch.save(model.state_dict(), "out/checkpoint-1/model.bin")
+save_file(model.state_dict(), "out/results.json")
 accelerator = Accelerator(gradient_accumulation_steps=2, log_with="tensorboard", project_dir="out")
 accelerator.init_trackers("run")
 loader = torch.utils.data.DataLoader(rows[:256], 4)
@@ -52,6 +57,9 @@ for batch in loader:
 shutil.rmtree("out/checkpoint-1")
 accelerator.save_state("out/checkpoint-2")
 torch.save(model.state_dict(), "out/model.pt")
+os.makedirs("out/checkpoint-3/more", exist_ok=True)
+pathlib.Path("out/checkpoint-3/more/step.json").write_text("3")
+shutil.copy2("out/checkpoint-3/more/step.json", "out/results.json")
 pathlib.Path("out/results.json").write_text("new")
 with open("out/results.json", "a") as file:
     file.write("more")
@@ -68,9 +76,11 @@ OLD_FILES = {"out/checkpoint-1/model.bin": "weights", "out/results.json": "old"}
         (f"{EMULATED} train.py --optim accumadam", "leave that flag out"),
         (f"{EMULATED} --methods atuo train.py", "auto"),
         (f"{EMULATED} --methods , train.py", "names no method"),
-        (f"{EMULATED} --steps 1 train.py", "2 or more"),
+        (f"{EMULATED} --steps 1 train.py", "20 or more"),
+        (f"{EMULATED} --methods auto gossip train.py", "--methods auto,gossip"),
+        (f"{EMULATED} --config_file {FSDP_CONFIG} train.py", "expected GPUs"),
         (f"{EMULATED} --minutes nan train.py", "more than 0"),
-        (f"{EMULATED} --steps 9 --minutes 1 train.py", "leave one out"),
+        (f"{EMULATED} --steps 90 --minutes 1 train.py", "leave one out"),
         (f"{EMULATED} --machine_rank 0 train.py", "a real cluster"),
         (f"{EMULATED} --num_processes 3 train.py", "multiple of the 2 nodes"),
         ("--nodes 2 train.py", "needs both"),
@@ -119,13 +129,17 @@ def make_row(name, step_seconds, extra_loss=0.0, steps=100, slope=0.02, is_train
         ([("stock", 1.03), ("auto", 1)], "Keep your job as it is."),
         (
             [("stock", 2), ("gossip", 1, 0.3)],
-            "as it is. gossip is 2.0 times as fast as that, but its loss is 9.",
+            "as it is. gossip is 2.0 times as fast as your job, but its loss is 9.",
         ),
         ([("stock", 2), ("gossip", 1, math.nan)], "but its loss is not finite"),
         ([("one_machine", 3, 0.3), ("stock", 2), ("gossip", 1, 0.2)], "Use `decentral_method: gossip`"),
         ([("stock", 2, 0, 30), ("gossip", 1, 0.3, 30)], "too short to judge"),
         ([("stock", 2, 0, 100, 0), ("gossip", 1, 0, 100, 0)], "too short to judge"),
         ([("one_machine", 2), ("stock", 90, 0, 4), ("auto", 1)], "90.0 times as fast as your job"),
+        ([("stock", 2, 0, 100, 0), ("gossip", 1, 3, 100, 0)], "Keep your job as it is."),
+        ([("one_machine", 3, -1.5), ("stock", 2), ("gossip", 1, 1)], "Keep your job as it is."),
+        ([("stock", 5), ("auto", 2), ("gossip", 1, 0, 30)], "were judged, auto (int4) is the fastest"),
+        ([("one_machine", 1), ("stock", 9), ("auto", 2)], "If you need all nodes, auto (int4) is"),
         ([("stock", 1)], "Too few methods"),
     ],
 )
@@ -173,6 +187,7 @@ def write_job(folder, script):
 def read_results(folder):
     files = [path for path in (folder / "out").rglob("*") if path.is_file()]
     assert {str(path.relative_to(folder)): path.read_text() for path in files} == OLD_FILES
+    assert sorted(os.listdir(folder / "out")) == ["checkpoint-1", "results.json"]
     (path,) = folder.glob("runs/compare/*/compare.json")
     assert path.with_suffix(".png").stat().st_size > 10_000
     return {row["method"]: row for row in json.loads(path.read_text())["methods"]}
