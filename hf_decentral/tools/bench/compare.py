@@ -42,9 +42,7 @@ def compare(
 
     Without ``steps``, the first method that runs sets their number by its share of the ``minutes``.
     """
-    say(
-        f"{conditions}\nEach of the {len(methods)} methods starts your script anew, and loads its model and data."
-    )
+    say(f"{conditions}\nYour script starts {len(methods)} times, and loads its model and data each time.")
     is_timed = steps is None
     if steps is None:
         steps = 10**9 if minutes else DEFAULT_STEPS

@@ -132,7 +132,7 @@ def make_row(name, step_seconds, extra_loss=0.0, steps=100, slope=0.02, is_train
             "as it is. gossip is 2.0 times as fast as your job, but its loss is 9.",
         ),
         ([("stock", 2), ("gossip", 1, math.nan)], "but its loss is not finite"),
-        ([("one_machine", 3, 0.3), ("stock", 2), ("gossip", 1, 0.2)], "Use `decentral_method: gossip`"),
+        ([("one_machine", 3, 0.15), ("stock", 2), ("gossip", 1, 0.12)], "Use `decentral_method: gossip`"),
         ([("stock", 2, 0, 30), ("gossip", 1, 0.3, 30)], "too short to judge"),
         ([("stock", 2, 0, 100, 0), ("gossip", 1, 0, 100, 0)], "too short to judge"),
         ([("one_machine", 2), ("stock", 90, 0, 4), ("auto", 1)], "90.0 times as fast as your job"),
