@@ -90,7 +90,8 @@ def _has_checked_kernel(update: str, device: torch.device, dtype: torch.dtype, h
         draw = torch.Generator(device).manual_seed(0)
         values = torch.randn(2, 5000, generator=draw, dtype=dtype, device=device)
         expected = values.clone()
-        for condition in torch.tensor([False, True], device=device) if has_condition else [None]:
+        conditions = torch.tensor([False, True], device=device) if has_condition else [None]
+        for condition in conditions:
             launch(update, [values[0]], [values[1]], condition, 0.5)
             _run_twin(update, [expected[0]], [expected[1]], condition, 0.5)
             if not torch.equal(values, expected):
