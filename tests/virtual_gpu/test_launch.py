@@ -62,7 +62,7 @@ def run_on_two_gpus(python, script, *arguments):
     return run_on_gpus(2, python, script, *arguments)
 
 
-def run_on_gpus(count, python, script, *arguments):
+def run_on_gpus(count, python, script, *arguments, timeout=240):
     gpus = ",".join(map(str, range(count)))
     torchrun = [python, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
     return subprocess.run(
@@ -70,7 +70,7 @@ def run_on_gpus(count, python, script, *arguments):
         env=os.environ | VARIABLES | {"CUDA_VISIBLE_DEVICES": gpus, "GLOO_SOCKET_IFNAME": "lo"},
         capture_output=True,
         text=True,
-        timeout=240,
+        timeout=timeout,
     )
 
 
@@ -227,7 +227,7 @@ def test_residuals_and_queued_chunks_take_little_gpu_memory(python):
 @pytest.mark.parametrize("case", ["1:4", "2:4", "1:256", "2:256"])
 def test_a_trainer_keeps_its_residuals_on_a_gpu_that_just_holds_the_stock_job(case, python, tmp_path):
     pytest.importorskip("triton")
-    ended = run_on_two_gpus(python, "trainer_memory.py", tmp_path, case)
+    ended = run_on_gpus(2, python, "trainer_memory.py", tmp_path, case, timeout=580)  # in the interpreter
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
 
 

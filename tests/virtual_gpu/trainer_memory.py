@@ -19,6 +19,7 @@ from transformers import LlamaConfig, LlamaForCausalLM, PrinterCallback, Trainer
 
 from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments
 from hf_decentral.sync.codecs.gradients import fused
+from tests.sync.codecs.triton_tools import speed_up_interpreter
 from tests.virtual_gpu.libraries import StepLog, connect
 from tests.virtual_gpu.placement import BusCounter
 
@@ -32,6 +33,7 @@ def interpret_triton():
     del sys.modules["triton"]
     from triton.runtime.interpreter import GridExecutor
 
+    speed_up_interpreter()
     with (
         patch.object(GridExecutor, "_init_args_hst", lambda _, args, kwargs: (args, kwargs)),
         patch.object(GridExecutor, "_restore_args_dev", lambda *_: None),

@@ -202,7 +202,7 @@ class QuantizedReducer:
         elif quantizer:
             mean = quantizer.decode_mean(*messages) if self._one_hop else quantizer.decode(message, weight)
         elif self._one_hop:
-            mean = torch.add(messages[0].float(), messages[1]).mul_(weight)
+            mean = messages[0].to(torch.float32, copy=True).add_(messages[1]).mul_(weight)
         else:
             mean = message.float() * weight
         chunk.unpack_from_tiles(mean if factor == 1 else mean.mul_(factor), gradients)

@@ -26,7 +26,7 @@ from hf_decentral.job.config.variables import get_setting_variable
 from hf_decentral.tools.bench.compare_methods import ONE_MACHINE, ComparedMethod, parse_method, say
 from hf_decentral.tools.bench.cores import list_cores
 from hf_decentral.tools.bench.gpu_nodes import Nodes, make_node_environment
-from hf_decentral.tools.bench.harmless import remove_new_files
+from hf_decentral.tools.bench.harmless import remove_empty_folders, remove_new_files
 from hf_decentral.tools.bench.launch import exit_if_signalled, reserve_port
 from hf_decentral.tools.bench.namespaces import NamespaceHosts
 
@@ -107,6 +107,7 @@ class TrialLauncher:
         self._script = script
         self._began = time.time()
         self._trials = 0
+        self._new_folders: list[str] = []  # that the last trial has left
         self._store: Any = None
         if cluster.emulated is None:
             self._store = _connect_nodes(cluster)
@@ -137,7 +138,7 @@ class TrialLauncher:
                     store.add("ended", 1)
                 time.sleep(POLL_SECONDS)
             trial.read()
-        store.set(f"records {self.cluster.rank}", json.dumps(trial.records))
+        store.set(f"records {self.cluster.rank}", json.dumps([trial.records, self._new_folders]))
 
     @contextmanager
     def start(self, method: ComparedMethod, steps: int) -> Iterator[ClusterTrial]:
@@ -154,10 +155,12 @@ class TrialLauncher:
                 store.set("stop", "")
         for node in followers:
             try:
-                records = json.loads(store.get(f"records {node}")) if store else {}
+                records, folders = json.loads(store.get(f"records {node}")) if store else ({}, [])
             except dist.DistError as error:
                 raise _make_lost_node_error(node) from error
             local.records |= {int(rank): own for rank, own in records.items()}
+            self._new_folders += folders
+        remove_empty_folders(self._new_folders)
 
     @contextmanager
     def _start_locally(self, method: ComparedMethod, steps: int) -> Iterator[LocalTrial]:
@@ -177,7 +180,7 @@ class TrialLauncher:
                 with Nodes(method.name, self.logs, commands, environments, Path.cwd()) as running:
                     yield LocalTrial(running, folder, len(commands) * cluster.workers_per_node)
             finally:
-                remove_new_files(folder)
+                self._new_folders = remove_new_files(folder)
 
     def _build_command(self, rank: int, nodes: int, folder: Path) -> list[str]:
         cluster = self.cluster

@@ -184,10 +184,21 @@ class FileGuard:
             original(*args, **kwargs)
 
 
-def remove_new_files(scratch: Path) -> None:
-    """Remove what the ended workers have created while they trained, such as the rest of a checkpoint."""
+def remove_new_files(scratch: Path) -> list[str]:
+    """Remove what the ended workers have created while they trained, such as the rest of a checkpoint.
+
+    Return the folders that remain, as those do that another node has written to on a shared disk.
+    """
     paths = [json.loads(line) for file in scratch.glob("*.new") for line in file.read_bytes().splitlines()]
-    for path in sorted(set(paths), reverse=True):  # a folder after its files
-        with suppress(OSError):  # A folder stays if another program has written to it.
-            remove = os.rmdir if os.path.isdir(path) else os.remove
-            remove(path)
+    for path in paths:
+        with suppress(OSError):  # which a folder raises too
+            os.remove(path)
+    return remove_empty_folders(paths)
+
+
+def remove_empty_folders(paths: list[str]) -> list[str]:
+    """Remove those of the paths that are empty folders, the inner ones first. Return the other folders."""
+    for path in sorted(paths, reverse=True):
+        with suppress(OSError):
+            os.rmdir(path)
+    return list(filter(os.path.isdir, paths))

@@ -172,7 +172,7 @@ def _damage(folder: Path, how: str) -> str:
         return "model.safetensors has 0 bytes"
     if how == "manifest":
         (folder / "decentral.json").write_text('{"workers"')
-        return "no decentral.json"
+        return "decentral.json is damaged"
     if how == "nothing":
         shutil.rmtree(folder)
         return "no decentral.json"

@@ -168,9 +168,3 @@ def test_a_kill_in_the_middle_of_writing_in_place(tmp_path: Path) -> None:
         begun().run_on_all_ranks(_fails)
     verify_file_checksums(first.path, ("part",), is_local_main=True)
     assert (first.path / "part").read_text() == "first" and os.listdir(tmp_path) == ["checkpoint"]
-
-
-def test_a_truncated_manifest_is_called_damaged(tmp_path):
-    (tmp_path / "decentral.json").write_text('{"files": {"par')
-    with pytest.raises(Exception, match=r"decentral\.json is damaged"):
-        verify_file_checksums(tmp_path, (), is_local_main=True)

@@ -161,7 +161,7 @@ def count_a_steps_work():
     shapes = {name: tuple(weight.shape) for name, weight in reversed(list(model.named_parameters()))}
     longest = torch.empty(max(map(math.prod, shapes.values())))
     gradients = {name: longest[: math.prod(shape)] for name, shape in shapes.items()}
-    for code, nbytes, expected_launches in ("subbit", 34, 314), ("split", 43, 368):
+    for code, nbytes, expected_launches in ("subbit", 34, 316), ("split", 43, 370):
         with patch.object(FusedSubBitQuantizer, "matches_twin", lambda _: True):
             small = build_reducer(code, WorkerPosition(0, 2), True, {"w": (256, 512)})
             with (
