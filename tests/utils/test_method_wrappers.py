@@ -6,6 +6,8 @@ import os
 from contextlib import ExitStack, contextmanager
 from fnmatch import fnmatch
 from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from unittest.mock import Mock, patch
 
 import pytest
@@ -20,8 +22,17 @@ from hf_decentral.script_patches.flags import DecentralFlagExtractor
 from hf_decentral.script_patches.loop import UnmodifiedScriptPlugin
 from hf_decentral.script_patches.patches import ScriptPatches
 from hf_decentral.script_patches.plain_loop import PlainDDPLoopPatches
+from hf_decentral.tools.bench import harmless
+from hf_decentral.tools.bench.compare_methods import parse_method
+from hf_decentral.tools.bench.compare_worker import StepRecorder
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
-from hf_decentral.utils.method_wrappers import AcceleratorLayer, TrainerLayer, WrappedMethod, add_wrapper
+from hf_decentral.utils.method_wrappers import (
+    AcceleratorLayer,
+    TrainerLayer,
+    WrappedMethod,
+    add_wrapper,
+    install_wrappers,
+)
 from tests.declarations import load_declarations
 from tests.job.elastic import hosts
 from tests.plugin import loops
@@ -33,6 +44,7 @@ from tests.trainer import runs
 # These take the place of the class's method, so no patch of it can run.
 NEVER_CALLING = {
     ("CALIBRATION", "_save_checkpoint"),  # a measurement saves nothing
+    ("CALIBRATION", "save_model"),
     ("ELASTIC", "_load_rng_state"),  # a host that joins is seeded instead
     ("PLUGIN", "join_uneven_inputs"),  # gossip refuses it
 }
@@ -201,6 +213,22 @@ def use_search(called, folder):
         trainer.accelerator.clear()
 
 
+def use_trial(called, folder):
+    trainer = runs.shallow_trainer(folder, topology="allreduce", max_steps=1)
+    install_wrappers(trainer, harmless._train_once)
+    with TemporaryDirectory() as scratch:
+        guard = harmless.FileGuard(Path(scratch), began=0)
+        recorder = StepRecorder(Path(scratch, "steps"), parse_method("stock"), 1, 1, guard)
+        recorder._accelerator = trainer.accelerator
+        install_wrappers(trainer.accelerator, recorder._backward)
+        with (
+            patch_class(called, trainer),
+            patch_class(called, trainer.accelerator),
+            pytest.raises(SystemExit),
+        ):
+            trainer.train()
+
+
 def use_loop(called, accelerator, folder, has_uneven_inputs=False, skipped=()):
     with patch_class(called, accelerator, skipped=skipped):
         model = loops.model()
@@ -234,6 +262,7 @@ def use_all_features(rank, folder):
     passes = count_balanced_passes(called, f"{folder}/balance")
     use_trl(called, f"{folder}/trl")
     use_search(called, f"{folder}/search")
+    use_trial(called, f"{folder}/trial")
     PlainDDPLoopPatches(plain := loops.accelerator(), resolve_settings({"topology": "allreduce"}))
     use_loop(called, plain, f"{folder}/plain", has_uneven_inputs=True)
     with (
