@@ -26,6 +26,7 @@ from hf_decentral.utils.log import format_seconds
 DEFAULT_STEPS = 200
 DEFAULT_MINUTES = 10
 _FEWEST_STOCK_STEPS = 4
+_UNLIMITED_STEPS = 10**9  # until the first method's time is over
 _FAR_SLOWER = 2.5  # times the first method's time
 _STALL_SECONDS = 900  # without a step
 
@@ -45,7 +46,7 @@ def compare(
     say(f"{conditions}\nYour script starts {len(methods)} times, and loads its model and data each time.")
     is_timed = steps is None
     if steps is None:
-        steps = 10**9 if minutes else DEFAULT_STEPS
+        steps = _UNLIMITED_STEPS if minutes else DEFAULT_STEPS
     share = 60 * (minutes or DEFAULT_MINUTES) / len(methods)
     allowed_seconds = share if is_timed else math.inf
     rows: list[Row] = []
@@ -86,7 +87,7 @@ def _run_trial(
     """
     nodes = launcher.cluster.nodes
     fewest = FEWEST_STEPS if method.settings or sets_length else _FEWEST_STOCK_STEPS
-    total = steps if steps < 10**9 else None
+    total = steps if steps < _UNLIMITED_STEPS else None
     with (
         launcher.start(method, steps) as trial,
         tqdm(desc=title, total=total, unit="step", leave=False, disable=None) as progress,
@@ -95,7 +96,8 @@ def _run_trial(
         last_progress = time.monotonic()
         while (problem := trial.poll()) is None:
             time.sleep(POLL_SECONDS)
-            row = summarize(method, trial.records, nodes)
+            # Only worker 0's times decide here, and this loop shares the cores that it measures.
+            row = summarize(method, {0: trial.records.get(0, [])}, nodes)
             if len(row.seconds) > done:
                 progress.update(len(row.seconds) - done)
                 done = len(row.seconds)

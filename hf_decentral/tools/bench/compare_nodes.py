@@ -25,7 +25,7 @@ from hf_decentral.job.config.methods import METHOD_SETTINGS
 from hf_decentral.job.config.variables import get_setting_variable
 from hf_decentral.tools.bench.compare_methods import ONE_MACHINE, ComparedMethod, parse_method, say
 from hf_decentral.tools.bench.cores import list_cores
-from hf_decentral.tools.bench.gpu_nodes import Nodes, make_node_environment
+from hf_decentral.tools.bench.gpu_nodes import Nodes, choose_gpu
 from hf_decentral.tools.bench.harmless import remove_empty_folders, remove_new_files
 from hf_decentral.tools.bench.launch import exit_if_signalled, reserve_port
 from hf_decentral.tools.bench.namespaces import NamespaceHosts
@@ -144,7 +144,7 @@ class TrialLauncher:
     def start(self, method: ComparedMethod, steps: int) -> Iterator[ClusterTrial]:
         """Run a trial on all nodes while the block lasts. Afterwards, it has all their records."""
         self._trials += 1
-        store = None
+        store: Any = None
         if self._store is not None:
             store = PrefixStore(str(self._trials), self._store)
             store.set("start", json.dumps([method.name, steps]))
@@ -155,7 +155,7 @@ class TrialLauncher:
                 store.set("stop", "")
         for node in followers:
             try:
-                records, folders = json.loads(store.get(f"records {node}")) if store else ({}, [])
+                records, folders = json.loads(store.get(f"records {node}"))
             except dist.DistError as error:
                 raise _make_lost_node_error(node) from error
             local.records |= {int(rank): own for rank, own in records.items()}
@@ -205,7 +205,8 @@ class TrialLauncher:
         variables = os.environ | {"PYTHONUNBUFFERED": "1"}
         if cluster.emulated:
             if cluster.uses_gpus:
-                variables["CUDA_VISIBLE_DEVICES"] = ",".join(_list_gpus(rank, cluster.workers_per_node))
+                workers = range(rank * cluster.workers_per_node, (rank + 1) * cluster.workers_per_node)
+                variables["CUDA_VISIBLE_DEVICES"] = ",".join(map(choose_gpu, workers))
             threads = len(list_cores()) // (cluster.nodes * cluster.workers_per_node)
             variables["OMP_NUM_THREADS"] = str(max(1, threads))
         if cluster.emulated and not is_alone:
@@ -247,11 +248,6 @@ class ClusterTrial:
         if self._store.check(["error"]):
             return ending or str(self._store.get("error").decode())
         return ending if ending or self._store.add("ended", 0) == self._followers else None
-
-
-def _list_gpus(node: int, count: int) -> list[str]:
-    """Return the GPUs of an emulated node. The nodes take the machine's GPUs in turn."""
-    return [make_node_environment(node * count + index)["CUDA_VISIBLE_DEVICES"] for index in range(count)]
 
 
 def _connect_nodes(cluster: Cluster) -> Any:

@@ -155,10 +155,12 @@ class Comparison:
         """
         if row in self._exact:
             return 0.0
+        if not all(map(math.isfinite, self._reference)):
+            return None
         if not all(map(math.isfinite, row.losses)):
-            return math.inf if all(map(math.isfinite, self._reference)) else None
+            return math.inf
         steps = min(len(row.losses), len(self._reference))
-        if steps < FEWEST_JUDGED_STEPS or not all(map(math.isfinite, self._reference)):
+        if steps < FEWEST_JUDGED_STEPS:
             return None
         expected = _take_last(self._reference[:steps])
         size = abs(fmean(expected))
@@ -171,9 +173,8 @@ class Comparison:
             return fmean(gaps) / size
         # Where the job itself has learned nothing yet, a method that learns nothing would look as good.
         early = self._reference[: len(expected)]
-        has_learned = fmean(early) - fmean(expected) > 2 * math.hypot(
-            *map(_estimate_error, (early, expected))
-        )
+        error = math.hypot(_estimate_error(early), _estimate_error(expected))
+        has_learned = fmean(early) - fmean(expected) > 2 * error
         return 0.0 if has_learned else None
 
     def give_verdict(self) -> list[str]:

@@ -51,18 +51,23 @@ class Ending(NamedTuple):
     output: str = ""
 
 
-def make_node_environment(node: int) -> dict[str, str]:
-    """Return the environment of a node that has one GPU. The nodes take the machine's GPUs in turn."""
+def choose_gpu(worker: int) -> str:
+    """Return a worker's entry for ``CUDA_VISIBLE_DEVICES``. The workers take the machine's GPUs in turn."""
     import torch
 
     all_gpus = ",".join(map(str, range(torch.cuda.device_count())))
     gpus = os.environ.get("CUDA_VISIBLE_DEVICES", all_gpus).split(",")
+    return gpus[worker % len(gpus)].strip()
+
+
+def make_node_environment(node: int) -> dict[str, str]:
+    """Return the environment of a node that has one GPU."""
     kept = {name: value for name, value in os.environ.items() if not name.startswith(_USER_SETTINGS)}
     return {
         "OMP_NUM_THREADS": "1",
         "NCCL_DEBUG": "WARN",
         **kept,
-        "CUDA_VISIBLE_DEVICES": gpus[node % len(gpus)].strip(),
+        "CUDA_VISIBLE_DEVICES": choose_gpu(node),
         "NCCL_HOSTID": f"node{node}",
         "NCCL_NET": "Socket",
         "NCCL_P2P_DISABLE": "1",  # Accelerate demands these two on an RTX 40
@@ -89,12 +94,8 @@ class Nodes:
         working_folder: Path | None = None,
     ) -> None:
         self.logs = [folder / f"{name}.{node}.log" for node in range(len(commands))]
-        in_folder = [
-            "sh",
-            "-c",
-            'cd "$0" && exec "$@" >&2',
-            str(working_folder or folder),
-        ]  # NCCL warns on stdout
+        # Both streams go to the log, since NCCL warns on stdout.
+        in_folder = ["sh", "-c", 'cd "$0" && exec "$@" >&2', str(working_folder or folder)]
         self._processes = [
             start_worker([*in_folder, *command], environment, log, show_output=False)
             for command, environment, log in zip(commands, environments, self.logs, strict=True)
