@@ -60,6 +60,7 @@ class WorkerMetrics:
         self._logged_bytes = 0.0
         self._logged_seconds = 0.0
         self._logged_topology: object = None  # The log names each choice of `--topology auto` once.
+        self._logged_averaging = ""  # and each format or stream that the run has chosen
 
     def reset_counters(self, plugin: DecentralizedPlugin) -> None:
         """Start counting sent bytes and waiting time."""
@@ -125,6 +126,10 @@ class WorkerMetrics:
         if plugin.auto is not None and plugin.auto.chosen not in (None, self._logged_topology):
             self._logged_topology = plugin.auto.chosen
             metrics |= {"topology": plugin.topology, "averaging": plugin.averaging}
+        choice = plugin.handler.state.choice
+        if choice is not None and choice.averaging != self._logged_averaging:
+            self._logged_averaging = choice.averaging
+            metrics["averaging"] = choice.averaging
         self.entry = metrics
 
     def pop_log_entry(self) -> dict[str, Any]:

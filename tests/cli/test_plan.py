@@ -438,6 +438,7 @@ def test_few_rows_hold_all_reduce_and_the_advice():
         (("--hosts", "0"), "--hosts"),
         (("--workers-per-host", "-4"), "--workers-per-host"),
         (("--hosts", "100000"), "limit of 4,096"),
+        (("--hosts", "4096"), "Expected 1 to 1,024"),
         (("--steps", "0"), "--steps"),
         (("--rank", "0"), "--rank=0"),
         (("--rank", "1"), "--rank=1 was given. Expected 2 to 4,096. Give the r of the LoraConfig."),

@@ -51,3 +51,11 @@ def test_an_adapter_of_a_base_models_size_gets_a_warning(typed, params, rank, wa
     code, out, _ = typed(*ADAPTER.split(), "--params", params, "--rank", str(rank))
     assert code == 0
     assert out.startswith(f"warning: --params {params} is very large for an adapter of rank {rank}") == warns
+
+
+def test_advice_to_change_nothing_says_why_it_passes_over_a_faster_row(typed):
+    job = f"{PAPER} --intra-link pcie --steps 600000".split()
+    _, out, _ = typed(*job)
+    assert out.startswith("Change nothing") and "The table has gossip on aer at 1." in out
+    assert "auto never takes plain gossip" in out
+    assert "The table has" not in typed(*job, "--link", "400gbit")[1]

@@ -128,6 +128,7 @@ class PlanSettings:
             name for name in self.parse_list_flag("topology") or () if name != "allreduce"
         )
         for name, least, most, unit, question in (
+            ("hosts", 1, 1024, "", "the simulation's time grows with their square, so plan for fewer"),
             ("steps", 1, 1e12, "steps", "leave it out"),
             ("global_batch", 1, 1e12, "samples", "count the samples of all workers in one optimizer step"),
             ("step_tokens", 1, 1e12, "tokens", "count the tokens of all workers in one optimizer step"),

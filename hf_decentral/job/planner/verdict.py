@@ -19,9 +19,10 @@ from hf_decentral.job.planner.planning import (
     PlannerResult,
     Recommendation,
     name_method_in_advice,
+    pick_best_prediction,
 )
 from hf_decentral.job.planner.predict import Prediction, predict_step_time, shift_profile_by_uncertainty
-from hf_decentral.sync.chooser.ranking import TIE_RATIO
+from hf_decentral.sync.chooser.ranking import TIE_RATIO, WORTH_MORE_STEPS
 from hf_decentral.sync.codecs.gradients.formats import PLAIN
 
 ASSUMED_STEPS = 10_000
@@ -125,7 +126,7 @@ class Verdict:
             if row.is_ratio_assumed:
                 cost += " (assumed)"
         if not self.is_worthwhile:
-            return [self.summarize(), "", f"with this package: {cost}", *stock]
+            return [self.summarize(), *self._explain_faster_row(), "", f"with this package: {cost}", *stock]
         flag = ""
         if row.ddp_bucket_mb is not None:
             flag = f", and give your script --ddp_bucket_cap_mb {row.ddp_bucket_mb}"
@@ -138,6 +139,24 @@ class Verdict:
             f"recommended: {cost}{self._describe_risk()}",
             *stock,
         ]
+
+    def _explain_faster_row(self) -> list[str]:
+        """Return why the advice passes over the table's fastest method, if that beats the stock choices."""
+        row = pick_best_prediction(self.plan.rows)
+        speedup = self.compute_speedup(row)
+        method = self.plan.recommendation.method
+        if not method or round(speedup, 2) < TIE_RATIO:
+            return []
+        if row.topology == ALLREDUCE:
+            reason = "prefers a more exact format unless the gain is larger, and skips untested ones"
+        elif row.is_streamed:
+            reason = (
+                f"takes gossip only if that is {WORTH_MORE_STEPS:g} times as soon, since it needs more steps"
+            )
+        else:
+            reason = "never takes plain gossip, whose loss you should first check in a trial"
+        name = name_method_in_advice(row)
+        return ["", f"The table has {name} at {speedup:.2f} times as fast. But {method} {reason}."]
 
     def _describe_gain(self) -> str:
         steps = self.job.steps

@@ -27,7 +27,7 @@ from hf_decentral.tools.bench.compare_methods import ONE_MACHINE, ComparedMethod
 from hf_decentral.tools.bench.cores import list_cores
 from hf_decentral.tools.bench.gpu_nodes import Nodes, choose_gpu
 from hf_decentral.tools.bench.harmless import remove_empty_folders, remove_new_files
-from hf_decentral.tools.bench.launch import exit_if_signalled, reserve_port
+from hf_decentral.tools.bench.launch import describe_exit, exit_if_signalled, reserve_port
 from hf_decentral.tools.bench.namespaces import NamespaceHosts
 
 POLL_SECONDS = 0.5
@@ -89,7 +89,7 @@ class LocalTrial:
         if errors:
             return str(errors[0])
         if any(codes) or None not in codes:
-            return f"the script ended with the exit code {max(code or 0 for code in codes)}"
+            return f"the launcher {describe_exit(next(filter(None, codes), 0))}"
         return None
 
 

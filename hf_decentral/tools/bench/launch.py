@@ -121,13 +121,16 @@ def run_workers(
         if failed:  # worker 0 wrote to this terminal already
             lines = logs[failed].read_text(encoding="utf-8", errors="replace").splitlines()
             sys.stderr.write("\n".join(lines[-_LAST_LINES:]) + "\n")
-        code = workers[failed].returncode
-        how = f"was ended by signal {-code}" if code < 0 else f"ended with exit code {code}"
         raise LaunchError(
-            f"worker {failed} {how}",
+            f"worker {failed} {describe_exit(workers[failed].returncode)}",
             "expected exit code 0; this worker's output is above, and the others were stopped",
             "fix the error above, or run `hf-decentral doctor` to check this machine",
         )
+
+
+def describe_exit(code: int) -> str:
+    """Return a phrase for a process's return code, which is negative after a signal."""
+    return f"was ended by signal {-code}" if code < 0 else f"ended with exit code {code}"
 
 
 def terminate_workers(workers: Sequence[subprocess.Popen[bytes]]) -> None:

@@ -15,6 +15,7 @@ from hf_decentral.tools.experiments.tables import ROWS
 
 # The "stock choices" are the methods that plain PyTorch offers.
 _STOCK_METHODS = (ALLREDUCE, f"{ALLREDUCE}+bf16")
+_SHORT_STEPS = 1000
 
 
 @dataclass(frozen=True)
@@ -179,6 +180,11 @@ def reach_verdict(
     if wait:
         findings.append(wait)
     findings = _add_translation_scores(findings, comparison, methods)
+    subject = comparison.subject
+    is_short = comparison.has_equal_steps and 0 < (subject.mean("steps") or 0) < _SHORT_STEPS
+    is_judged_by_loss = subject.mean("bleu") is None
+    if is_short and is_judged_by_loss and uses_gossip(subject) and _has_higher_loss(subject, best):
+        caveats.append("Gossip looks worse in short trials than in long runs, so give it more steps")
     return Verdict(findings, caveats, best, allows_speedups, speedup, wait)
 
 

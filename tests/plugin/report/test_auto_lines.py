@@ -159,6 +159,8 @@ def _train_under_auto(rank, folder):
         with measured_link(sending_steps):
             trainer = runs.shallow_trainer(folder / name, method="auto", max_steps=1000, callbacks=[Stop()])
             record(name, trainer.train().metrics)
+        logged = [entry["averaging"] for entry in trainer.state.log_history if "averaging" in entry]
+        assert logged == [trainer.plugin.handler.state.choice.averaging]
     os.environ.update(OUR_LAUNCHER)
     for name in ("unwritable", "absent"):
         with measured_link(3):

@@ -13,8 +13,10 @@ from pathlib import Path
 import pytest
 
 from hf_decentral.errors import DecentralizedError
+from hf_decentral.tools.bench import compare_nodes
 from hf_decentral.tools.bench.compare_methods import parse_method, parse_methods
 from hf_decentral.tools.bench.compare_results import Comparison, summarize
+from hf_decentral.tools.bench.gpu_nodes import Nodes
 from hf_decentral.tools.bench.launch import reserve_port
 from tests.tools.bench import typed
 
@@ -101,6 +103,33 @@ def test_bad_flags_are_refused_before_any_training(words, told, tmp_path, monkey
     with pytest.raises(DecentralizedError, match=f"(?i){told}"):
         typed.run("compare", words.split())
     assert [path.name for path in tmp_path.iterdir()] == ["train.py"]
+
+
+def test_bad_clusters_are_refused(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "train.py").touch()
+    (tmp_path / "cluster.yaml").write_text("num_machines: two\nmain_process_ip: 127.0.0.1\n")
+    with pytest.raises(DecentralizedError, match=r"(?s)num_machines.*a whole number"):
+        typed.run("compare", ["--config_file", "cluster.yaml", "train.py"])
+
+    flags = "--num_machines 2 --num_processes 2 --main_process_ip 127.0.0.1 --main_process_port"
+    monkeypatch.setenv("HF_HOME", str(tmp_path))
+    monkeypatch.setattr(compare_nodes, "_JOIN_SECONDS", 1)
+    with pytest.raises(DecentralizedError, match="did not meet"):
+        typed.run("compare", [*flags.split(), str(reserve_port() - 1), "train.py"])
+
+    monkeypatch.setattr("hf_decentral.cli.compare._count_gpus", lambda settings: 1)
+    with pytest.raises(DecentralizedError, match=r"(?i)at most 1 for each node"):
+        typed.run("compare", f"{EMULATED} --num_processes 4 train.py".split())
+
+
+def test_a_launcher_that_a_signal_ends_is_reported_so(tmp_path):
+    commands = [["sleep", "60"], ["sh", "-c", "kill -KILL $$"]]
+    with Nodes("trial", tmp_path, commands, [os.environ] * 2) as nodes:
+        trial = compare_nodes.LocalTrial(nodes, tmp_path, workers=2)
+        while (problem := trial.poll()) is None:
+            time.sleep(0.01)
+    assert problem == "the launcher was ended by signal 9"
 
 
 def test_one_machine_runs_first_and_the_users_job_always():

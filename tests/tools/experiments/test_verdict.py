@@ -295,3 +295,8 @@ def test_samples_are_chosen_by_place_and_shown_literally(tmp_path):
     samples = json.loads(json.dumps(comparison.as_dict()))["samples"]
     assert [dict(sample)["source"] for sample in samples] == ["source 5", "source 10", "source 15"]
     assert print_tables(comparison).count(references[5]) >= 2
+
+
+def test_a_short_trial_in_which_gossip_loses_says_that_it_is_short():
+    assert "looks worse in short trials" in " ".join(print_tables(compare_equal_steps(loss=7.0)).split())
+    assert "short trials" not in print_tables(compare_equal_steps(loss=6.0))
