@@ -18,6 +18,8 @@ _LOSS_WINDOW = 0.2  # the last share of the steps, whose losses are averaged
 _SAME_LOSS = 0.005  # of the loss; two seeds of a short run differ by about that much
 _LARGEST_CHANCE = 0.05  # of the loss
 _SAME_SPEED = 0.05  # of the time
+_SAME_BYTES = 0.9
+_FEWEST_COUNTED_BYTES = 1e5  # in a step; with fewer, InfiniBand may carry the gradients unseen
 _BLOCKS = 5  # of steps, between which the noise in their time is measured
 
 
@@ -141,6 +143,8 @@ class Comparison:
                 )
             elif not has_loss:
                 notes.append(f"{row.label} was cut short after {len(row.losses)} steps.")
+            if self._is_idle_hook(row):
+                notes.append(f"{row.label} sends as much as your job, so the verdict leaves it out.")
         if not has_gpus:
             lines = [line[:4] + line[5:] for line in lines]
         widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
@@ -148,6 +152,13 @@ class Comparison:
         window = len(_take_last(range(self.steps)))
         legend = f"The loss is the training loss of the last {window} steps. Sent is per node and step."
         return "\n".join([*table, "", *([legend] if self.steps else []), *notes]).rstrip()
+
+    def _is_idle_hook(self, row: Row) -> bool:
+        """Return whether a hook has compressed nothing. Any gain is then chance, or that of its buckets."""
+        stock = next((own.sent_bytes for own in self._exact if own.method.name == STOCK), 0.0)
+        return (
+            bool(row.method.hook) and stock > _FEWEST_COUNTED_BYTES and row.sent_bytes > _SAME_BYTES * stock
+        )
 
     def find_loss_gap(self, row: Row) -> float | None:
         """Return how far a method's loss is above the reference, as a share of that. It is 0 within the
@@ -181,8 +192,9 @@ class Comparison:
         """Return sentences on what to use: the fastest method whose loss is not known to be worse."""
         if len(self._finished) < 2 or not self._exact:
             return ["Too few methods have finished for a verdict."]
-        gaps = {row.label: self.find_loss_gap(row) for row in self._finished}
-        usable = [row for row in self._finished if (gaps[row.label] or 0) <= 0]
+        candidates = [row for row in self._finished if not self._is_idle_hook(row)]
+        gaps = {row.label: self.find_loss_gap(row) for row in candidates}
+        usable = [row for row in candidates if (gaps[row.label] or 0) <= 0]
         best = _choose_fastest(usable)
         gap = gaps[best.label]
         rivals = [row for row in self._exact if row is not best]
@@ -208,7 +220,7 @@ class Comparison:
         if best.method.name == ONE_MACHINE and on_all_nodes:
             sentences.append(f"If you need all nodes, {_choose_fastest(on_all_nodes).label} is the fastest.")
 
-        for row in self._finished:
+        for row in candidates:
             if row not in usable and row.is_faster_than(best):
                 sentences.append(
                     f"{row.label} is {_describe_speed(row, best)} {best.label}, but its loss is "

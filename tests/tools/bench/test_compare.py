@@ -197,6 +197,15 @@ def test_the_table_has_a_row_for_a_method_that_failed_or_was_cut_short():
     ]
 
 
+def test_a_hook_that_compresses_nothing_is_not_recommended():
+    rows = [make_row("stock", 1.3), make_row("powersgd", 1)]
+    comparison = Comparison(rows)
+    assert comparison.give_verdict() == ["Keep your job as it is."]
+    assert comparison.format_table().endswith("sends as much as your job, so the verdict leaves it out.")
+    rows[1].sent_bytes /= 10
+    assert Comparison(rows).give_verdict()[0].startswith("Use torch's PowerSGD")
+
+
 def test_one_machine_in_a_loop_is_timed_for_the_samples_of_all_nodes():
     row = make_row("one_machine", 0.5, is_trainer=False)
     assert (row.step_seconds, len(row.seconds), row.losses) == (1.0, 50, [])
