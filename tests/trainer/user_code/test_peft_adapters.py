@@ -104,11 +104,25 @@ def test_adapters_alone_travel_and_are_saved_and_gone_on_with(tmp_path: Path, to
             assert all(torch.equal(a[name], b[name]) for name in a)
 
 
+class UndoTraining(TrainerCallback):
+    """Zeroes the adapter before the last evaluation, so that this is not the best one on any processor."""
+
+    decides_alike = True
+
+    def on_step_end(self, args: Any, state: Any, control: Any, model: Any = None, **kwargs: Any) -> None:
+        if state.global_step == state.max_steps:
+            with use_local_weights(), torch.no_grad():
+                for weight in model.parameters():
+                    if weight.requires_grad:
+                        weight.zero_()
+
+
 def _best(rank: int, folder: str) -> tuple[Adapter, str, float, list[float]]:
     result, _ = _trainer(
         folder, save_strategy="steps", save_steps=1, eval_strategy="steps", eval_steps=1, save_total_limit=1,
-        load_best_model_at_end=True, learning_rate=3.0, lr_scheduler_type="constant", optim="dadamw",
+        load_best_model_at_end=True, learning_rate=0.1, lr_scheduler_type="constant", optim="dadamw",
     )  # fmt: skip
+    result.add_callback(UndoTraining)
     result.train()
     messages = [line["eval_loss"] for line in result.state.log_history if "eval_loss" in line]
     loss = result.evaluate()["eval_loss"]
