@@ -59,6 +59,7 @@ class RunRecord:
             The list is empty until the run has started.
         timed_steps: the latest usual steps.
         offer: what ``method=auto`` would do instead of the run's method.
+        advises_auto: whether to make that offer. A comparison of methods has chosen each one on purpose.
     """
 
     def __init__(self, handler: SyncHandler, settings: Settings) -> None:
@@ -71,6 +72,7 @@ class RunRecord:
         self.settings = settings
         self.on_end: Callable[[], None] = lambda: None
         self.format_bits: FormatBits | None = None
+        self.advises_auto = True
 
         self._unit = "machine"
         self.unit_of_rank: list[int] = []
@@ -253,7 +255,7 @@ class RunRecord:
     def _record_gossip_method_and_advice(self, handler: SyncHandler) -> None:
         # The imports are local, since they load the planner, which a run on a fast link does not need.
         self.offer = None
-        if self.settings.method not in (AUTO, OFF):
+        if self.advises_auto and self.settings.method not in (AUTO, OFF):
             from hf_decentral.plugin.report.auto_advice import find_auto_offer
 
             self.offer = find_auto_offer(handler, self.settings)

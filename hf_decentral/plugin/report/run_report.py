@@ -360,19 +360,31 @@ class RunReport:
                     figures = compute_run_metrics(summary)
                     text = format_report(summary, figures)
                     if self._is_automatic:
-                        text = self._end_automatic_run(summary, text)
+                        text = self._end_automatic_run(summary, text, figures)
                     self._metrics_and_text = figures, text
         return self._metrics_and_text[0]
 
-    def _end_automatic_run(self, summary: RunSummary, report: str) -> str:
-        """Write the details to their file, and return the line on the time saved. A stock job has neither."""
+    def _end_automatic_run(self, summary: RunSummary, report: str, figures: Figures) -> str:
+        """Write the details to their file, and return the line on the time saved. A stock job has neither.
+
+        The speedup in ``figures`` becomes that line's.
+        """
         from hf_decentral.plugin.report.auto_lines import is_stock_job
-        from hf_decentral.plugin.report.saving import describe_saving
+        from hf_decentral.plugin.report.figures import KEY_PREFIX
+        from hf_decentral.plugin.report.saving import describe_saving, estimate_saving
 
         choice = self._state.choice
+        speedup_key = f"{KEY_PREFIX}speedup"
         if choice is not None and is_stock_job(choice, self._is_sharded):
+            if summary.compares_with_stock:  # the run is the user's own job
+                figures[speedup_key] = 1.0
             return ""
-        line = f"{describe_saving(summary, choice, self._model_bytes)} Device: {summary.devices}."
+        saving = estimate_saving(summary, choice, self._model_bytes)
+        if saving is None:
+            figures.pop(speedup_key, None)
+        else:
+            figures[speedup_key] = saving.speedup
+        line = f"{describe_saving(summary, saving)} Device: {summary.devices}."
         self._model_bytes = 0  # a further training has no new start
         self._details += [report, line]
         # The folder is not created, since the script may still do that, and expect it to be absent.

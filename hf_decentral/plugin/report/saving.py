@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import astuple, dataclass
+
 from hf_decentral.plugin.report import stock
 from hf_decentral.plugin.report.auto_lines import CLEARLY_SOONER
 from hf_decentral.plugin.report.gain import describe_step_ratio
@@ -13,8 +15,31 @@ from hf_decentral.utils.log import PREFIX, format_duration
 _NOTABLE_SHARE = 0.2
 
 
-def describe_saving(summary: RunSummary, choice: Choice | None, model_bytes: int) -> str:
-    """Return the line that ends a run.
+@dataclass(frozen=True)
+class Saving:
+    """A run's seconds, beside those that the user's own job would take to the same loss.
+
+    Attributes:
+        own_job: the stock job's seconds, or one machine's if the script runs on only one without us.
+        own_start: the part of them that sends the model at the start.
+        alone: one machine's seconds.
+        step_ratio: the run's steps to the same loss, over the own job's.
+    """
+
+    spent: float
+    own_job: float
+    own_start: float
+    alone: float
+    step_ratio: float
+
+    @property
+    def speedup(self) -> float:
+        """How many times as soon as the user's own job the run has reached its loss."""
+        return self.own_job / self.spent
+
+
+def estimate_saving(summary: RunSummary, choice: Choice | None, model_bytes: int) -> Saving | None:
+    """Return what a run has saved; None if its waits or its link could not be timed.
 
     Args:
         choice: None if the run has ended or left ``auto`` before it could choose.
@@ -22,25 +47,29 @@ def describe_saving(summary: RunSummary, choice: Choice | None, model_bytes: int
     """
     times = summary.times
     if times is None or summary.link is None or summary.is_one_computer:
-        return f"{PREFIX} The time saved is not known, since this run's waits or its link could not be timed."
+        return None
 
     ratio = summary.step_ratio if summary.step_ratio > SAME_LOSS_RATIO else 1.0
     spent = sum(times.spent.values())
     alone = sum(times.alone.values()) / ratio
-    start = 0.0
-    if summary.compares_with_stock:
-        baseline = "the stock job"
-        bandwidth = summary.link.bits_per_second
-        other = _estimate_stock_training(summary, times, choice, bandwidth) / ratio
-        if not summary.is_trainer:  # only a Trainer's clock counts what this run has sent as its start
-            model_bytes = max(0, model_bytes - summary.totals[0][0].transfer_bytes)
-        if not summary.link.is_lower_bound:
-            start = 8 * model_bytes / bandwidth
-        other += start
-    else:
-        baseline = "one machine"
-        other = alone
+    if not summary.compares_with_stock:
+        return Saving(spent, alone, 0.0, alone, ratio)
 
+    bandwidth = summary.link.bits_per_second
+    training = _estimate_stock_training(summary, times, choice, bandwidth) / ratio
+    if not summary.is_trainer:  # only a Trainer's clock counts what this run has sent as its start
+        model_bytes = max(0, model_bytes - summary.totals[0][0].transfer_bytes)
+    start = 0.0 if summary.link.is_lower_bound else 8 * model_bytes / bandwidth
+    return Saving(spent, training + start, start, alone, ratio)
+
+
+def describe_saving(summary: RunSummary, saving: Saving | None) -> str:
+    """Return the line that ends a run."""
+    if saving is None:
+        return f"{PREFIX} The time saved is not known, since this run's waits or its link could not be timed."
+
+    spent, other, start, alone, ratio = astuple(saving)
+    baseline = "the stock job" if summary.compares_with_stock else "one machine"
     if other > TIE_RATIO * spent:
         verdict = f"Saved about {format_duration(other - spent)}"
     elif spent > TIE_RATIO * other:

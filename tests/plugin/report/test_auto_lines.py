@@ -12,7 +12,7 @@ from transformers import TrainerCallback
 
 from hf_decentral.plugin.report.auto_lines import describe_choice, name_method
 from hf_decentral.plugin.report.run_report import FILE_NAME
-from hf_decentral.plugin.report.saving import describe_saving
+from hf_decentral.plugin.report.saving import describe_saving, estimate_saving
 from hf_decentral.plugin.report.summary import RunSummary
 from hf_decentral.sync.chooser.ranking import Choice
 from hf_decentral.sync.handlers.job_clock import JobTimes
@@ -102,45 +102,50 @@ def summarize(waiting=100.0, **changes):
     return replace(summary, job_steps=1000, is_trainer=True, **{"compares_with_stock": True, **changes})
 
 
+def say_saving(summary, choice, model_bytes):
+    return describe_saving(summary, estimate_saving(summary, choice, model_bytes))
+
+
 def test_the_saving_counts_the_steps_and_both_starts():
     choice = Choice("int4", 1.1, 1.0, 3.4, 1.0)
     # The stock job waits for 2.4 s in each step, and for 120 s at its start.
-    assert describe_saving(summarize(), choice, 120_000_000) == (
+    assert say_saving(summarize(), choice, 120_000_000) == (
         "hf-decentral: Saved about 40 min: training took 20 min with its start, "
         "and the stock job would take about 60 min."
     )
-    assert "take about 59 min" in describe_saving(summarize(reads=[60.0]), choice, 120_000_000)
+    assert estimate_saving(summarize(), choice, 120_000_000).speedup == pytest.approx(60 / 20)
+    assert "take about 59 min" in say_saving(summarize(reads=[60.0]), choice, 120_000_000)
     slower = summarize(compute_seconds={0: 1.0, 1: 1.6})
-    assert "take about 70 min" in describe_saving(slower, choice, 120_000_000)
+    assert "take about 70 min" in say_saving(slower, choice, 120_000_000)
     for untimed in (Choice("int4", is_from_checkpoint=True), None):
-        assert "Saved about 4" in describe_saving(summarize(), untimed, 0)  # 3 MB take 3 s in each step
+        assert "Saved about 4" in say_saving(summarize(), untimed, 0)  # 3 MB take 3 s in each step
 
 
 def test_the_scripts_own_collectives_count_in_both_jobs():
     summary = summarize()
     summary.times.spent["collectives"] = 3000.0
-    line = describe_saving(summary, Choice("int4", 4.1, 1.0, 6.4, 4.0), 120_000_000)
+    line = say_saving(summary, Choice("int4", 4.1, 1.0, 6.4, 4.0), 120_000_000)
     assert "Saved about 40 min: training took 70 min" in line and "about 110 min" in line
 
 
 def test_the_saving_counts_further_steps_and_admits_a_loss():
     choice = Choice("stream(25, 2)", 1.1, 2.0, 1.6, 1.0)
-    line = describe_saving(summarize(step_ratio=2.0, is_ratio_assumed=True), choice, 0)
+    line = say_saving(summarize(step_ratio=2.0, is_ratio_assumed=True), choice, 0)
     assert "Lost about 6.0 min" in line
     assert line.endswith("14 min to the same loss (this run needs an assumed 2 times the steps).")
-    assert "Saved no time" in describe_saving(summarize(waiting=580.0, step_ratio=1.04), choice, 0)
+    assert "Saved no time" in say_saving(summarize(waiting=580.0, step_ratio=1.04), choice, 0)
 
 
 def test_the_saving_names_a_long_start_of_the_stock_job_and_a_faster_machine_alone():
     choice = Choice("int4", 1.1, 1.0, 3.4, 1.0)
-    line = describe_saving(summarize(), choice, 1_200_000_000)
+    line = say_saving(summarize(), choice, 1_200_000_000)
     assert line.endswith("78 min, of which 20 min to send the model at its start.")
-    line = describe_saving(summarize(waiting=1500.0), choice, 0)
+    line = say_saving(summarize(waiting=1500.0), choice, 0)
     assert "Saved about" in line and line.endswith("One machine would be sooner than both, at about 34 min.")
 
 
 def test_a_script_for_one_machine_is_compared_with_one_machine():
-    line = describe_saving(summarize(compares_with_stock=False), INT4, 120_000_000)
+    line = say_saving(summarize(compares_with_stock=False), INT4, 120_000_000)
     assert "Saved about 14 min" in line and line.endswith("one machine would take about 34 min.")
 
 
@@ -185,6 +190,7 @@ def test_a_run_prints_its_choice_and_its_saving_and_writes_the_rest_to_a_file(tm
     assert all("sync_step_seconds" in figures for figures in metrics.values())
 
     [line] = said["fast"]
+    assert metrics["fast"]["sync_speedup"] == 1
     assert "Running the stock job" in line and not (tmp_path / "fast" / FILE_NAME).exists()
     for name, method in (
         ("slow", "gradients with your AdamW"),
@@ -193,6 +199,7 @@ def test_a_run_prints_its_choice_and_its_saving_and_writes_the_rest_to_a_file(tm
         choice, times, loss, end = said[name]
         assert method in choice and "On one machine: about" in times
         assert re.match(r"hf-decentral: Saved about .* the stock job would take", end)
+        assert metrics[name]["sync_speedup"] > 1  # as the line says, although one machine may be faster
         details = Path(end.partition("Details: ")[2]).read_text()
         assert "2 workers on 2 machines" in details and "\n  time      8 steps" in details
     assert re.search(r"add about \d+ to your 1,000 steps .* is assumed", loss) and "in int4" not in details
