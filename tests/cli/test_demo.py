@@ -275,6 +275,15 @@ def test_gossip_is_streamed_on_a_slow_link(tmp_path: Path):
     assert 0 < gossip.get("sent_bytes") < 8 * gossip.get("parameters")
 
 
+@pytest.mark.processes
+def test_a_compared_run_does_not_advise_another_method(tmp_path: Path):
+    flags = ("--variants=allreduce", "--workers=2", "--steps=6", "--link=1mbit")
+    output = run_cli("demo", *flags, "--output-dir", tmp_path)
+    assert output.returncode == 0, output.stdout + output.stderr
+    log = (tmp_path / "allreduce" / "log.txt").read_text()
+    assert "training took" in log and "method=auto" not in log
+
+
 def test_the_runs_are_announced_and_their_bars_are_named_as_in_the_table(monkeypatch, capsys):
     runners = []
     monkeypatch.setattr(demo.ExperimentRunner, "run", lambda self: runners.append(self))

@@ -143,6 +143,7 @@ class PretrainingHarness:
             CheckpointError: a new run would overwrite checkpoints, or a resumed one finds another run's.
         """
         self._plugin = plugin
+        plugin.report.record.advises_auto = False
         settings = self._settings
         if not plugin.accelerator.is_main_process:
             script_process.hide_data_messages()

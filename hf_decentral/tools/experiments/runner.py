@@ -25,7 +25,7 @@ from hf_decentral.tools.experiments.results import get_plain_name, read_run
 from hf_decentral.tools.experiments.resume import LOG, RunFolderState
 from hf_decentral.tools.experiments.revisions import REVISIONS, pin_datasets
 from hf_decentral.tools.experiments.slurm import SBATCH_FILE, SlurmTrainer, Submission, go_offline_without_hub
-from hf_decentral.tools.text.metrics import get_meteor_unavailable_warning
+from hf_decentral.tools.text.metrics import describe_missing_wordnet, get_meteor_unavailable_warning
 from hf_decentral.utils import files
 from hf_decentral.utils.gpus import check_gpus_are_usable
 
@@ -116,7 +116,7 @@ class ExperimentRunner:
             else:
                 self._submit_jobs(submission, pending, names)
         if dry_run:
-            self._print_flag_problem(pending)
+            self._print_obstacles(pending)
 
     def _submit_jobs(self, submission: Submission, pending: list[RunFolderState], names: list[str]) -> None:
         for state in pending:
@@ -154,7 +154,7 @@ class ExperimentRunner:
                 self._print(self._build_cluster_script(pending))
             else:
                 self._print_local_commands(pending, launcher)
-        self._print_flag_problem(pending)
+        self._print_obstacles(pending)
 
     def _print_local_commands(self, pending_runs: Sequence[RunFolderState], launcher: LocalLauncher) -> None:
         if launcher.emulated is not None:
@@ -163,7 +163,12 @@ class ExperimentRunner:
             adapted = launcher.adapt_to_variant(state.job.variant)
             self._print(shlex.join(adapted.build_command(self._build_script_command(state))))
 
-    def _print_flag_problem(self, pending_runs: Sequence[RunFolderState]) -> None:
+    def _print_obstacles(self, pending_runs: Sequence[RunFolderState]) -> None:
+        """End a dry run with what METEOR lacks, and with a flag that the script would refuse."""
+        if self._needs_wordnet(pending_runs):
+            missing = describe_missing_wordnet(pending_runs[0].settings.get("wordnet"))
+            if missing:
+                self._print(f"# {missing}")
         checks = [self._build_run_check(state) for state in pending_runs]
         if not checks:
             return
@@ -249,8 +254,12 @@ class ExperimentRunner:
             if copy.read_bytes() != catalog.find_bundled_file("scripts", name).read_bytes():
                 self._print(f"# Your {copy} differs from the installed one and is not used; {advice[name]}.")
 
+    def _needs_wordnet(self, pending_runs: Sequence[RunFolderState]) -> bool:
+        is_translation = self.experiment.task == "translation"
+        return bool(pending_runs) and is_translation and not self._runs_only_measure_speed
+
     def _warn_if_wordnet_missing(self, pending_runs: Sequence[RunFolderState]) -> None:
-        if pending_runs and self.experiment.task == "translation" and not self._runs_only_measure_speed:
+        if self._needs_wordnet(pending_runs):
             warning = get_meteor_unavailable_warning(pending_runs[0].settings.get("wordnet"))
             if warning:
                 self._print(f"# {warning}")

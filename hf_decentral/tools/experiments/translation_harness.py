@@ -113,6 +113,7 @@ class TranslationHarness:
         """
         self.trainer = trainer
         self._pairs = pairs
+        trainer.plugin.report.record.advises_auto = False
         # The loss is the mean over a batch's tokens. Given their count, the stock Trainer would multiply it
         # by the number of workers.
         trainer.model_accepts_loss_kwargs = False

@@ -243,6 +243,18 @@ def find_wordnet(wordnet: str | Path | None = None) -> Path | None:
     return next((place.resolve() for place in places if _contains_wordnet(place)), None)
 
 
+def describe_missing_wordnet(wordnet: str | Path | None = None) -> str | None:
+    """Return what a run would do about a missing WordNet, or None if it is here. Download nothing."""
+    if find_wordnet(wordnet) is not None:
+        return None
+    if wordnet is not None:
+        return f"The runs would fail here: there is no readable WordNet in {str(wordnet)!r}."
+    return (
+        "WordNet is not here. The runs download it, and leave METEOR out if they cannot. To get it now, "
+        f"{advise_downloading_wordnet()}."
+    )
+
+
 def get_meteor_unavailable_warning(wordnet: str | Path | None = None) -> str | None:
     """Return a warning to show before training if METEOR cannot be computed here, else None.
 

@@ -7,6 +7,7 @@ from hf_decentral.tools.experiments import paper, report
 from hf_decentral.tools.experiments.results import FinishedRun, MethodRuns
 from hf_decentral.tools.experiments.runner import ExperimentRunner
 from tests.tools.experiments.run_folders import gpt2, translation
+from tests.tools.text import small_wordnet
 
 
 @pytest.mark.parametrize(
@@ -44,6 +45,19 @@ def test_missing_wordnet_is_reported_before_the_first_run(tmp_path, monkeypatch,
     with pytest.raises(InterruptedError):
         ReproduceCommand("translation", output_dir=tmp_path).run()
     assert capsys.readouterr().out.count("WordNet was not found") == 1
+
+
+def test_a_dry_run_names_a_missing_wordnet_and_downloads_nothing(tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("NLTK_DATA", str(tmp_path))
+    monkeypatch.setattr("nltk.data.path", [str(tmp_path)])
+    command = ReproduceCommand("translation", output_dir=tmp_path / "runs", dry_run=True)
+    command.run()
+    assert capsys.readouterr().out.count("WordNet is not here") == 1
+    assert not any(tmp_path.iterdir())
+
+    small_wordnet.unpacked(tmp_path)
+    command.run()
+    assert "WordNet" not in capsys.readouterr().out
 
 
 def test_the_note_on_missing_meteor_names_the_baseline_too(tmp_path):
