@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import astuple, dataclass
+from dataclasses import dataclass
 
 from hf_decentral.plugin.report import stock
 from hf_decentral.plugin.report.auto_lines import CLEARLY_SOONER
@@ -53,14 +53,14 @@ def estimate_saving(summary: RunSummary, choice: Choice | None, model_bytes: int
     spent = sum(times.spent.values())
     alone = sum(times.alone.values()) / ratio
     if not summary.compares_with_stock:
-        return Saving(spent, alone, 0.0, alone, ratio)
+        return Saving(spent, own_job=alone, own_start=0.0, alone=alone, step_ratio=ratio)
 
     bandwidth = summary.link.bits_per_second
     training = _estimate_stock_training(summary, times, choice, bandwidth) / ratio
     if not summary.is_trainer:  # only a Trainer's clock counts what this run has sent as its start
         model_bytes = max(0, model_bytes - summary.totals[0][0].transfer_bytes)
     start = 0.0 if summary.link.is_lower_bound else 8 * model_bytes / bandwidth
-    return Saving(spent, training + start, start, alone, ratio)
+    return Saving(spent, own_job=training + start, own_start=start, alone=alone, step_ratio=ratio)
 
 
 def describe_saving(summary: RunSummary, saving: Saving | None) -> str:
@@ -68,7 +68,8 @@ def describe_saving(summary: RunSummary, saving: Saving | None) -> str:
     if saving is None:
         return f"{PREFIX} The time saved is not known, since this run's waits or its link could not be timed."
 
-    spent, other, start, alone, ratio = astuple(saving)
+    spent = saving.spent
+    other = saving.own_job
     baseline = "the stock job" if summary.compares_with_stock else "one machine"
     if other > TIE_RATIO * spent:
         verdict = f"Saved about {format_duration(other - spent)}"
@@ -80,12 +81,13 @@ def describe_saving(summary: RunSummary, saving: Saving | None) -> str:
         f"{PREFIX} {verdict}: training took {format_duration(spent)} with its start, "
         f"and {baseline} would take about {format_duration(other)}"
     )
-    if ratio > 1:
-        line += f" to the same loss (this run needs {describe_step_ratio(ratio, summary.is_ratio_assumed)})"
-    if start > _NOTABLE_SHARE * other:
-        line += f", of which {format_duration(start)} to send the model at its start"
-    if summary.compares_with_stock and CLEARLY_SOONER * alone <= min(spent, other):
-        line += f". One machine would be sooner than both, at about {format_duration(alone)}"
+    if saving.step_ratio > 1:
+        steps = describe_step_ratio(saving.step_ratio, summary.is_ratio_assumed)
+        line += f" to the same loss (this run needs {steps})"
+    if saving.own_start > _NOTABLE_SHARE * other:
+        line += f", of which {format_duration(saving.own_start)} to send the model at its start"
+    if summary.compares_with_stock and CLEARLY_SOONER * saving.alone <= min(spent, other):
+        line += f". One machine would be sooner than both, at about {format_duration(saving.alone)}"
     return f"{line}."
 
 
