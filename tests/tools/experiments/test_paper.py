@@ -6,6 +6,7 @@ from hf_decentral.cli.reproduce import ReproduceCommand
 from hf_decentral.tools.experiments import paper, report
 from hf_decentral.tools.experiments.results import FinishedRun, MethodRuns
 from hf_decentral.tools.experiments.runner import ExperimentRunner
+from hf_decentral.tools.text.metrics import describe_missing_wordnet
 from tests.tools.experiments.run_folders import gpt2, translation
 from tests.tools.text import small_wordnet
 
@@ -58,6 +59,14 @@ def test_a_dry_run_names_a_missing_wordnet_and_downloads_nothing(tmp_path, monke
     small_wordnet.unpacked(tmp_path)
     command.run()
     assert "WordNet" not in capsys.readouterr().out
+
+
+def test_a_named_folder_without_wordnet_would_stop_the_runs(tmp_path):
+    assert describe_missing_wordnet(tmp_path) == (
+        f"The runs would fail here: there is no readable WordNet in {str(tmp_path)!r}."
+    )
+    small_wordnet.unpacked(tmp_path)
+    assert describe_missing_wordnet(tmp_path) is None
 
 
 def test_the_note_on_missing_meteor_names_the_baseline_too(tmp_path):
