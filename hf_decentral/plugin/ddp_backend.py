@@ -12,7 +12,6 @@ from weakref import WeakSet
 from accelerate import Accelerator
 from accelerate.local_sgd import LocalSGD
 from accelerate.utils import (
-    DDPCommunicationHookType,
     DistributedDataParallelKwargs,
     DynamoBackend,
     is_compiled_module,
@@ -29,7 +28,6 @@ from hf_decentral.sync.codecs.gradients.formats import AUTO_FORMAT, is_quantized
 from hf_decentral.sync.handlers.all_reduce import AllReduceHandler, may_span_multiple_hosts
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.replicas.initial_weights import replace_ddp_broadcast
-from hf_decentral.utils.combinations import COMPRESSION, make_refusal
 from hf_decentral.utils.method_wrappers import Method
 from hf_decentral.utils.patching import temporarily_set_attributes
 
@@ -121,18 +119,15 @@ def build_ddp_kwargs(
     handler: SyncHandler, ddp_kwargs: DistributedDataParallelKwargs | None, model: nn.Module
 ) -> DistributedDataParallelKwargs:
     """Return the user's DDP arguments, extended so that ``handler`` installs its communication hook."""
-    averaging = handler.config.averaging
     size = choose_ddp_bucket_cap_mb(handler, model)
     ddp_kwargs = ddp_kwargs or DistributedDataParallelKwargs()
     if size is not None and "bucket_cap_mb" not in ddp_kwargs.to_kwargs():
         ddp_kwargs = replace(ddp_kwargs, bucket_cap_mb=size)
-    if ddp_kwargs.comm_hook != DDPCommunicationHookType.NO:
-        given = f"averaging={averaging!r} was given with comm_hook={ddp_kwargs.comm_hook.value}"
-        raise make_refusal(COMPRESSION, "comm_hook", given)
 
     class Hooked(DistributedDataParallelKwargs):  # type: ignore[misc]
         def register_comm_hook(self, model: DistributedDataParallel) -> None:
             handler.prepare_ddp(model)
+            super().register_comm_hook(model)
 
     return Hooked(**vars(ddp_kwargs))
 

@@ -16,7 +16,6 @@ from typing import Any, Protocol, cast
 
 import torch
 from accelerate import Accelerator
-from accelerate.utils import DDPCommunicationHookType
 from torch import nn
 from torch._compile import _disable_dynamo
 from torch.nn.parallel import DistributedDataParallel
@@ -97,10 +96,7 @@ class MethodSwitch:
             model = nn.ModuleList(models)
             plugin.check_agreement()
             plugin.lifecycle.find_machines(model)
-            ddp_kwargs = plugin.accelerator.ddp_handler
-            if ddp_kwargs is not None and ddp_kwargs.comm_hook != DDPCommunicationHookType.NO:
-                self.stay_stock(SCRIPT_HOOK)
-            elif obstacle := find_compression_obstacle(plugin.handler, model):
+            if obstacle := find_compression_obstacle(plugin.handler, model):
                 self.stay_stock(obstacle)
         return original(*args, **kwargs)
 

@@ -5,9 +5,8 @@ from __future__ import annotations
 import inspect
 import os
 import weakref
-from collections.abc import Callable, Mapping, MutableMapping
+from collections.abc import Mapping, MutableMapping, Sequence
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -37,6 +36,7 @@ from hf_decentral.sync.replicas.ddp import comm_hook
 from hf_decentral.sync.replicas.initial_weights import replace_ddp_broadcast
 from hf_decentral.sync.replicas.managed_ddp import IS_DDP_MANAGED, mark_ddp_as_managed
 from hf_decentral.sync.replicas.parameters import find_trained_models
+from hf_decentral.sync.replicas.torch_hooks import absorb_torch_hook
 from hf_decentral.sync.transport import messages
 from hf_decentral.utils.combinations import GOSSIP, make_loop_not_fault_tolerant_error, make_refusal
 from hf_decentral.utils.log import warn_once
@@ -82,7 +82,11 @@ def _find_obstacle(handler: SyncHandler, arguments: Mapping[str, Any]) -> str:
 class _ReplaceableCommHook:
     """A communication hook that can be replaced. DDP accepts only one, and a script may bring its own."""
 
-    reduce: Callable[[Any], Any] | None = None
+    hooks: Sequence[tuple[Method, Any]] = ()  # at most one, with its state
+
+    def reduce(self, bucket: Any) -> Any:
+        hook, state = self.hooks[0]
+        return hook(state, bucket)
 
     def __getstate__(self) -> dict[str, Any]:
         return {}  # DDP pickles its hooks, but its copy does not call them
@@ -164,6 +168,8 @@ class DDPPatches:
         self, original: Method, model: DistributedDataParallel, state: Any, hook: Method
     ) -> None:
         slot = self._slots.get(model)
+        if slot is not None and absorb_torch_hook(slot.hooks, state, hook):
+            return
         if self._run is not None and model in self._run.handler.models:  # the script's own call
             self._run.report.discard_statistics()  # its traffic is unknown
             if slot is not None and hook is not comm_hook and self._settings.chooses_method:
@@ -175,7 +181,7 @@ class DDPPatches:
         if slot is None:
             original(model, state, hook)
         else:
-            slot.reduce = partial(hook, state)
+            slot.hooks = [(hook, state)]
 
     @_disable_dynamo
     def _register_optimizer(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:

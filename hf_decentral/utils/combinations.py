@@ -22,7 +22,6 @@ FSDP2 = "FSDP2"
 NOT_STOCK = "gossip or compression"
 BALANCE = "balance"
 SAME_BATCH = "--same-batch"
-COMPRESSION = "compression"
 BETWEEN_NODES = "gossip_between=nodes"
 BETWEEN_GPUS = "gossip_between=gpus"
 ZERO = "ZeRO"
@@ -164,7 +163,6 @@ REFUSED = {
         ),
         "other devices": Conflict("only CPUs and CUDA or ROCm GPUs are supported", _USE_STOCK, LaunchError),
     },
-    COMPRESSION: {"comm_hook": Conflict("a model averages its gradients in one way")},
     BETWEEN_NODES: {
         ELASTIC: Conflict("fault-tolerant training has its own way to exchange a machine's model"),
         "a switch to All-Reduce": Conflict("a model's gradients are averaged over one group of GPUs"),

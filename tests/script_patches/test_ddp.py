@@ -16,7 +16,7 @@ import copy, os
 from unittest import mock
 import torch
 import torch.distributed as dist
-from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook, bf16_compress_hook
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 dist.init_process_group("gloo")
@@ -54,6 +54,7 @@ results = {
     "other hosts": refusal(DECENTRAL_HOSTS=["1,1", "1"][rank]),
     "unmodified": train(lambda model: None, 40),
     "by hand": train(attach, 40),
+    "torch's hook": train(lambda model: model.register_comm_hook(None, bf16_compress_hook), 40),
     "own hook": train(lambda model: model.register_comm_hook(None, allreduce_hook), 40),
 }
 torch.save(results, f"results{rank}.pt")
@@ -74,6 +75,8 @@ def test_gradients_are_quantized_unless_the_script_has_its_own_hook(tmp_path):
     ours, exact = first["unmodified"], first["own hook"]
     assert torch.equal(ours["weight"], second["unmodified"]["weight"])
     assert torch.equal(ours["weight"], first["by hand"]["weight"])
+    assert torch.equal(ours["weight"], first["torch's hook"]["weight"])
+    assert ended.stderr.count("replaces the script's bf16 hook") == 1
     assert 0 < (ours["weight"] - exact["weight"]).abs().max() < 0.01
     assert ours["loss"] < 0.1  # from about 1
     assert ours["bucket_mb"] == 0.25  # as under Accelerate

@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 from accelerate import Accelerator, FullyShardedDataParallelPlugin, ParallelismConfig, PartialState
 from accelerate.state import AcceleratorState, GradientState
-from accelerate.utils import DDPCommunicationHookType, DistributedDataParallelKwargs, DynamoBackend
+from accelerate.utils import DistributedDataParallelKwargs, DynamoBackend
 from torch import nn
 from torch.distributed.tensor import DTensor
 from torch.utils.data import ChainDataset, DataLoader
@@ -29,7 +29,6 @@ from hf_decentral.utils.combinations import (
     BALANCE,
     BETWEEN_GPUS,
     BETWEEN_NODES,
-    COMPRESSION,
     ELASTIC,
     FALLS_BACK,
     FSDP2,
@@ -171,7 +170,6 @@ OTHER_ROWS = {
     (NOT_STOCK, "sharding across all processes"): ((LOOP, FSDP2), {"replicas": 1, "tp_size": 2}),
     (NOT_STOCK, "distributed_config"): ((TRAINER,), {"is_distributed": True}),
     (NOT_STOCK, "other devices"): ((LOOP,), {"before": claim_another_device}),
-    (COMPRESSION, "comm_hook"): ((LOOP,), with_ddp(comm_hook=DDPCommunicationHookType.FP16)),
     (BETWEEN_NODES, ELASTIC): ((LOOP, GOSSIP, ELASTIC), NODES),
     (BETWEEN_NODES, "a switch to All-Reduce"): (
         (LOOP, GOSSIP),

@@ -55,13 +55,15 @@ def describe_choice(
 
     if is_stock_job(choice, is_sharded):
         return [
-            f"{opening}. Running the stock job{_explain_stock_job(choice, machines)}.",
+            f"{opening}. Running the stock job{_explain_stock_job(choice, machines, state.script_hook)}.",
             *_offer_gossip(choice),
         ]
     optimizers = " and ".join(dict.fromkeys(kind.__name__ for kind in state.optimizer_types))
     method = name_method(choice.averaging)
     if optimizers:  # a resumed run may take up its choice before the optimizer is prepared
         method += f" with your {optimizers}"
+    if state.script_hook:
+        method += f", in place of {state.script_hook}"
     if is_sharded:
         method += ", and sharding inside each machine"
     if choice.is_from_checkpoint:
@@ -94,12 +96,18 @@ def _offer_gossip(choice: Choice) -> list[str]:
     ]
 
 
-def _explain_stock_job(choice: Choice, machines: int) -> str:
+def _explain_stock_job(choice: Choice, machines: int, script_hook: str) -> str:
     if machines == 1:
         return ", since there is no link to save time on"
     if choice.obstacle:
         return f", because of {choice.obstacle}"
-    return ", as before the checkpoint" if choice.is_from_checkpoint else ", since the link is fast enough"
+    if choice.is_from_checkpoint:
+        return ", as before the checkpoint"
+    return (
+        f", since no method is faster than {script_hook}"
+        if script_hook
+        else ", since the link is fast enough"
+    )
 
 
 def _describe_loss(ratio: float, planned_steps: int, is_assumed: bool) -> str:

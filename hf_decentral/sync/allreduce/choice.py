@@ -166,6 +166,7 @@ class FormatChooser:
         self._shards = len(self.gather_shards(self._like))
         self._numel = sum(sum(reducer.sizes.values()) for reducer in self.reducers)
         self._itemsize = max(dtype.itemsize for dtype in self.timer.dtypes)
+        self._stock_bytes = self._numel * (self.conditions.stock_itemsize or self._itemsize)
         self._work: dict[str, float] = {}
         self._plan_chunks = cache(partial(step_model.plan_chunks, self.reducers))
 
@@ -181,9 +182,8 @@ class FormatChooser:
         self._training = Training(
             self.position.hosts, steps=int(steps), is_fine_tuning=conditions.is_fine_tuning, rank=self.rank
         )
-        stock_bytes = self._numel * (conditions.stock_itemsize or self._itemsize)
         stock, computing = self._find_largest(
-            [self._predict_unquantized(stock_bytes), self._predict_step(formats.PLAIN, 0.0, 0.0)]
+            [self._predict_unquantized(self._stock_bytes), self._predict_step(formats.PLAIN, 0.0, 0.0)]
         )
 
         obstacle = ""
@@ -258,7 +258,7 @@ class FormatChooser:
 
     def _predict_format(self, name: str) -> float:
         if name == formats.PLAIN and self.conditions.ring_latency is not None:
-            return self._predict_unquantized(self._numel * self._itemsize)
+            return self._predict_unquantized(self._stock_bytes)
         chunks = self._plan_chunks(name)
         transfer = self._compute_transfer_seconds(step_model.count_message_bytes(chunks, name))
         early = self._compute_transfer_seconds(step_model.count_residual_bytes(chunks, name))
@@ -309,7 +309,7 @@ class FormatChooser:
     def _estimate_work(self, name: str) -> float:
         """Return the seconds in which this worker's device encodes, decodes and sends a step's gradients."""
         if name == formats.PLAIN and self.conditions.ring_latency is not None:
-            return self._estimate_socket_work(self._numel * self._itemsize)
+            return self._estimate_socket_work(self._stock_bytes)
         if name not in self._work:
             shapes = step_model.sample_shapes(self._plan_chunks(_FOUR_BITS), is_adapter=self.rank > 0)
             seconds = step_model.measure_work_seconds(self.reducers, shapes, name, self.position)
@@ -421,7 +421,9 @@ def choose_timed_format(
         return TimedFormat(_FOUR_BITS if conditions.has_disk_for_residuals else _HALF_WIDTH)
     numel = sum(map(math.prod, shapes.values()))
     carried_bits = bandwidth * step_seconds / (numel * compute_ring_traffic_factor(position.hosts))
-    plain_bits = 8 * (torch.float32 if conditions.ring_latency is None else like.dtype).itemsize
+    plain_bits = 8.0 * torch.float32.itemsize
+    if conditions.ring_latency is not None:
+        plain_bits = 8 * (conditions.stock_itemsize or like.itemsize)
     if conditions.is_link_fast or carried_bits >= plain_bits:
         return TimedFormat(formats.PLAIN)
     if not conditions.has_disk_for_residuals:  # a checkpoint may be saved before the choice
@@ -438,6 +440,8 @@ def choose_timed_format(
         return compute_bits_per_element(shapes, workers, formats.build_format(name))
 
     name = _FOUR_BITS if stays_at_4_bits or carried_bits >= count_bits(_FOUR_BITS) else smallest
+    if plain_bits <= count_bits(name):  # the script uses PowerSGD
+        return TimedFormat(formats.PLAIN)
     return TimedFormat(name, count_bits(name) > _LINK_BOUND * carried_bits and not needs_more_steps)
 
 

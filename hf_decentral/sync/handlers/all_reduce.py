@@ -64,6 +64,8 @@ from hf_decentral.utils.wrappers import unwrap_compiled
 if TYPE_CHECKING:
     from hf_decentral.sync.allreduce.choice import PredictStream, RunConditions
     from hf_decentral.sync.allreduce.hooks import QuantizedAllReduce
+    from hf_decentral.sync.allreduce.torch_ring import AutoFormatHook
+    from hf_decentral.sync.replicas.torch_hooks import TorchHook
 
 logger = logging.getLogger(__name__)
 _LARGE_BUFFER_BYTES = 4_000_000
@@ -112,6 +114,7 @@ class AllReduceHandler(SyncHandler):
         synchronizer = find_synchronizer(model)
         group = synchronizer.averager.group if synchronizer else None
         hook: Hook = partial(_average_unquantized, group, self.config.averaging)
+        compete_with = None
         if self._should_quantize():
             reducer = self._create_quantized_all_reduce(model)
             if synchronizer and self.adds_bucket_views and model.device.type == "cuda":
@@ -129,11 +132,14 @@ class AllReduceHandler(SyncHandler):
                 with self.translate_errors():
                     ring = create_ring_group(model, self.config.comm_timeout)
                 hook = AutoFormatHook(reducer, ring, self.state.has_low_latency, self.traffic.add_ring_bytes)
+                itemsize = max(param.itemsize for param in model.parameters() if param.requires_grad)
+                compete_with = partial(_compete_with_torch_hook, hook, self.state, itemsize)
 
         schedule_check = weakref.WeakMethod(self._schedule_replica_check)
         on_reduction = partial(_call_weak_method, schedule_check, weakref.ref(model))
         hook_state = _CommHookState(hook, self._make_should_reduce_callback(model), on_reduction)
         hook_state.yields_to_script = self.state.began_under_auto
+        hook_state.compete_with = compete_with
         model.register_comm_hook(hook_state, comm_hook)
 
     def _may_use_torch_ring(self, model: nn.Module) -> bool:
@@ -497,10 +503,10 @@ class _GradientTraffic(Traffic):
     """Adds the gradients' traffic. That of unquantized gradients is estimated as a ring All-Reduce's."""
 
     handler: AllReduceHandler
-    ring_bytes = 0
+    ring_bytes = 0.0
     times_ddp = False
 
-    def add_ring_bytes(self, count: int) -> None:
+    def add_ring_bytes(self, count: float) -> None:
         self.ring_bytes += count
 
     @property
@@ -589,9 +595,11 @@ class _CommHookState:
 
     Attributes:
         yields_to_script: whether a script may register a hook of its own in place of this one.
+        compete_with: takes a compression hook of torch that the script registers; None to replace that.
     """
 
     yields_to_script = False
+    compete_with: Callable[[TorchHook], None] | None = None
 
     def __init__(
         self, hook: Hook, should_reduce: Callable[[], bool], on_reduction: Callable[[], None]
@@ -615,6 +623,11 @@ class _CommHookState:
 
     def __getstate__(self) -> dict[str, Any]:
         return {}  # DDP pickles its hooks, but its copy does not call them
+
+
+def _compete_with_torch_hook(ours: AutoFormatHook, state: RunState, itemsize: int, hook: TorchHook) -> None:
+    ours.compete_with(hook, itemsize)
+    state.script_hook = hook.name
 
 
 def _call_weak_method(method_ref: Callable[[], Any], model_ref: Callable[[], Any]) -> None:

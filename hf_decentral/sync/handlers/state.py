@@ -131,6 +131,7 @@ class RunState:
         choice: what ``averaging=auto`` or ``method=auto`` has chosen last; None until then.
         choice_sending_seconds: ``sending_seconds`` of the run that has made that choice, if it was another.
         began_under_auto: whether the run began under ``method=auto``.
+        script_hook: a phrase for the compression hook of torch with which ``auto`` competes; or nothing.
         gossip_obstacle: what this process has seen that gossip would refuse, as a noun phrase; or nothing.
         unknown_code: the script's code that runs during training and may rely on equal workers, as a noun
             phrase. It is empty only inside the ``train()`` of a Trainer that has none.
@@ -158,6 +159,7 @@ class RunState:
     choice: Choice | None = None
     choice_sending_seconds: float = 0.0
     began_under_auto: bool = False
+    script_hook: str = ""
     gossip_obstacle: str = ""
     unknown_code: str = OWN_LOOP
     has_disk_for_residuals: bool = True

@@ -4,9 +4,7 @@ import math
 
 import pytest
 import torch
-from accelerate import DistributedDataParallelKwargs
 from accelerate.local_sgd import LocalSGD
-from accelerate.utils import DDPCommunicationHookType
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from transformers import Trainer, TrainingArguments
@@ -56,15 +54,14 @@ class SparseModel(nn.Sequential):
 
 
 def train_loop(rank, script, is_stock):
-    hook = DDPCommunicationHookType.FP16 if script == "hook argument" else DDPCommunicationHookType.NO
-    accelerator = loops.accelerator(kwargs_handlers=[DistributedDataParallelKwargs(comm_hook=hook)])
+    accelerator = loops.accelerator()
     hosts = (2,) if script == "one machine" else (1, 1)
     plugin = None if is_stock else DecentralizedPlugin(method="auto", hosts=hosts).attach(accelerator)
     model = SparseModel()
     model[0].sparse = script == "sparse"
     model, optimizer = accelerator.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1))
     if script == "hook":
-        model.register_comm_hook(None, default_hooks.fp16_compress_hook)
+        model.register_comm_hook(None, lambda group, bucket: default_hooks.fp16_compress_hook(group, bucket))
     with LocalSGD(accelerator, model, 2, enabled=script == "LocalSGD") as local_sgd:
         for step in range(6):
             accelerator.backward(model(torch.tensor([step + rank, 7])).square().mean())
@@ -77,7 +74,6 @@ def train_loop(rank, script, is_stock):
 OBSTACLES = {
     "sparse": "sparse gradients",
     "hook": "communication hook",
-    "hook argument": "communication hook",
     "one machine": "one machine",
     "LocalSGD": "LocalSGD",
 }

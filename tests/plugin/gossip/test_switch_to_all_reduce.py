@@ -8,7 +8,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
-from accelerate.utils import DDPCommunicationHookType, DistributedDataParallelKwargs, DistributedType
+from accelerate.utils import DistributedType
 from torch import Tensor, nn
 
 from hf_decentral.errors import LaunchError, ParameterError, SettingsError
@@ -16,7 +16,7 @@ from hf_decentral.job.config.sources import resolve_settings
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.sync.allreduce.hooks import QuantizedAllReduce
 from hf_decentral.sync.gossip import gossip
-from tests.plugin.loops import Run, accelerator, fake_sharding_accelerator, same
+from tests.plugin.loops import Run, fake_sharding_accelerator, same
 from tests.processes import run
 
 AFTER_4 = "then(ring, 4, allreduce)"
@@ -72,11 +72,6 @@ def test_what_is_sent_must_suit_both() -> None:
 
 
 def test_what_does_not_go_together_is_refused_before_training() -> None:
-    hook = DistributedDataParallelKwargs(comm_hook=DDPCommunicationHookType.FP16)
-    accelerate = accelerator(kwargs_handlers=[hook])
-    DecentralizedPlugin("allreduce", averaging="int4", hosts="1").attach(accelerate)
-    with pytest.raises(SettingsError, match="comm_hook"):
-        accelerate.prepare(nn.Linear(2, 2))
     sparse = nn.Sequential(nn.Linear(1, 1), nn.Embedding(3, 2, sparse=True))
     with pytest.raises(ParameterError, match=r"'1'.*sparse"):
         QuantizedAllReduce.prepare_ddp_model(Mock(), SimpleNamespace(module=sparse))

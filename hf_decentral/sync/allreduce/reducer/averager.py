@@ -17,7 +17,6 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
-from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral.errors import MismatchError, ParameterError
@@ -32,14 +31,8 @@ from hf_decentral.sync.allreduce.reducer.interface import Run
 from hf_decentral.sync.allreduce.reducer.parameters import AveragedParameters
 from hf_decentral.sync.allreduce.reducer.usage import UsageExchange
 from hf_decentral.sync.replicas.ddp import average_bucket, comm_hook
+from hf_decentral.sync.replicas.torch_hooks import WIRE_DTYPES
 from hf_decentral.sync.transport.interception import leave_collectives_to_torch
-
-# Hooks that a script or Accelerate may register, and that average_bucket() replaces with equal results.
-_DTYPES_OF_TORCH_HOOKS = {
-    default_hooks.allreduce_hook: None,
-    default_hooks.fp16_compress_hook: torch.float16,
-    default_hooks.bf16_compress_hook: torch.bfloat16,
-}
 
 
 class _Usage(NamedTuple):
@@ -204,8 +197,8 @@ class BucketAverager:
     def _start_mean(self, bucket: Bucket) -> Any:
         if self._hooks:
             hook, state = self._hooks[0]
-            if hook in _DTYPES_OF_TORCH_HOOKS:
-                return average_bucket(state, bucket, _DTYPES_OF_TORCH_HOOKS[hook])
+            if hook in WIRE_DTYPES:
+                return average_bucket(state, bucket, WIRE_DTYPES[hook])
             if hook is not comm_hook:
                 bucket.buffer()  # filled now, since a script's hook may read it on another thread
             return hook(state, bucket)

@@ -34,6 +34,7 @@ from hf_decentral.sync.allreduce.reducer.owners import (
 )
 from hf_decentral.sync.allreduce.reducer.synchronizer import GradientSynchronizer
 from hf_decentral.sync.replicas.ddp import average_bucket
+from hf_decentral.sync.replicas.torch_hooks import absorb_torch_hook
 from hf_decentral.sync.transport.interception import leave_collectives_to_torch
 from hf_decentral.utils.wrappers import unwrap_compiled
 
@@ -51,7 +52,7 @@ _NEED_TORCH_REDUCER = (
     "join_hook", "_set_static_graph", "_register_builtin_comm_hook", "_register_fused_optim",
     "_register_buffer_comm_hook", "_update_process_group",
 )  # fmt: skip
-_REGISTER_HOOK = "register_comm_hook", "_register_builtin_comm_hook", "_register_fused_optim"
+_REGISTER_HOOK = "_register_builtin_comm_hook", "_register_fused_optim"
 
 
 def attach_synchronizer(model: DistributedDataParallel, run: Run, join: NodeJoin | None = None) -> None:
@@ -256,6 +257,11 @@ def _replace_yielding_hook(original: _Method, model: Any, *args: Any, **kwargs: 
     return original(model, *args, **kwargs)
 
 
+def _register_comm_hook(original: _Method, model: Any, state: Any, hook: Any) -> None:
+    if not absorb_torch_hook(model._comm_hooks, state, hook):
+        _replace_yielding_hook(original, model, state, hook)
+
+
 def _add_prefix_before_load(model: nn.Module, state_dict: dict[str, Any], prefix: str, *_: Any) -> None:
     """Accept the bare model's names, which the prepared model has saved under the gossip of 0.8.0."""
     names = [name for name in state_dict if name.startswith(prefix)]
@@ -336,5 +342,6 @@ def _patch_class() -> None:
     _patch_method("__reduce_ex__", _reduce)
     for name in _NEED_TORCH_REDUCER:
         _patch_method(name, _call_with_torch_reducer)
+    _patch_method("register_comm_hook", _register_comm_hook)
     for name in _REGISTER_HOOK:
         _patch_method(name, _replace_yielding_hook)
