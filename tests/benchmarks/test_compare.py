@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from hf_decentral.errors import LaunchError, SettingsError
-from tests.scripts.launches import begin, finish, torchrun
+from hf_decentral.errors import SettingsError
+from tests.scripts.launches import torchrun
 from tests.warm import PYTHON
 
 ROOT = Path(__file__).resolve().parent.parent.parent
@@ -111,7 +111,7 @@ def test_a_plan_is_read_like_other_configuration_files(tmp_path: Path) -> None:
 )
 def test_the_benchmark_under_a_launcher(tmp_path: Path, words: tuple[str, ...], key: str) -> None:
     file = tmp_path / "step.json"
-    script = [str(ROOT / "benchmarks" / "benchmark.py"), *words, "--json", str(file)]
+    script = ["-m", "hf_decentral.cli", "bench", *words, "--json", str(file)]
     small = ["--blocks", "2", "--steps", "1", "--block_size", "8"]
     launch = torchrun(2)
     environment = {**os.environ, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
@@ -126,33 +126,3 @@ def test_the_benchmark_under_a_launcher(tmp_path: Path, words: tuple[str, ...], 
         assert case[key] == pytest.approx(2, abs=0.2)
     else:
         assert case["sent_bytes"] > 0.9 * result["parameter_bytes"]
-
-
-@pytest.mark.processes
-def test_the_benchmark_compares_our_trainer_with_the_stock_one(tmp_path: Path) -> None:
-    file = tmp_path / "trainer.json"
-    variants = ["stock", "alone", "allreduce+int4", "aer"]
-    small = ["--blocks=1", "--steps=4", "--n_layer=1", "--n_embd=32", "--block_size=8", f"--json={file}"]
-    script = [str(ROOT / "benchmarks" / "benchmark_trainer.py"), "--variants", *variants, *small]
-    process = begin([*torchrun(2), *script], tmp_path / "trainer")
-    code, output = finish(process, tmp_path / "trainer")
-    assert code == 0, output
-    content = json.loads(file.read_text())
-    assert content["workers"] == 2
-    assert list(content["rows"]) == variants
-    for row in content["rows"].values():
-        assert row.keys() == {"step_seconds", "ratio", "quartiles"}
-        assert row["step_seconds"] > 0 and row["quartiles"][0] <= row["ratio"] <= row["quartiles"][1]
-    assert content["rows"]["stock"]["ratio"] == 1
-    assert all(variant in output for variant in variants)
-
-
-@pytest.mark.parametrize(
-    ("flags", "error", "value"),
-    [(["--steps=3", "--warmup=3"], SettingsError, "3"), (["--link=1gbit"], LaunchError, "1gbit")],
-)
-def test_the_trainer_benchmark_refuses_what_it_cannot_time(monkeypatch, flags, error, value):
-    monkeypatch.setenv("RANK", "0")
-    monkeypatch.setattr(sys, "argv", ["benchmark_trainer.py", *flags])
-    with pytest.raises(error, match=value):
-        script("benchmark_trainer").main()

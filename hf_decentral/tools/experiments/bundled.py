@@ -11,10 +11,8 @@ _PACKAGE = Path(__file__).resolve().parents[2]
 # The benchmarks that run without the repository. They are copied into scripts/, and pyproject.toml lists them
 # for the wheel.
 _BENCHMARKS = (
-    "benchmark.py",
     "benchmark_balance.py",
     "benchmark_remote.py",
-    "benchmark_trainer.py",
     "compare_quality.py",
     "compare_stragglers.py",
     "fault_drill.py",

@@ -20,7 +20,7 @@ from tests.tools.bench.typed import run
 from tests.warm import PYTHON, find_fork
 
 ROOT = Path(__file__).resolve().parents[3]
-SCRIPT = [PYTHON, str(ROOT / "benchmarks" / "benchmark.py")]
+SCRIPT = [PYTHON, "-m", "hf_decentral.cli", "bench"]
 VERB = [PYTHON, "-m", "hf_decentral.cli", "bench"]
 SHORT = ["--step-seconds", "0.005", "--parameter-bytes", "2e5", "--steps", "2", "--blocks", "2"]
 
