@@ -30,9 +30,10 @@ def format_early_line(summary: RunSummary, steps: Sequence[JobTimes], has_advise
     # The longest step is left out, since it may have compiled.
     usual_steps = sorted(steps, key=lambda step: sum(step.spent.values()))[:-1]
     times = JobTimes.add_up(*usual_steps)
-    seconds = sum(times.spent.values()) / len(usual_steps)
+    mean_step = times.scaled(1 / len(usual_steps))
+    seconds = sum(mean_step.spent.values())
     end_share = summary.stream.catch_up_seconds / seconds if summary.stream else 0.0
-    stock_steps = _estimate_usual_stock_steps(replace(summary, recent_steps=usual_steps), seconds)
+    stock_steps = _estimate_usual_stock_steps(replace(summary, mean_step=mean_step), seconds)
 
     if is_stock_job_the_baseline(summary, stock_steps):
         gain = stock.describe_gain_over_stock(

@@ -55,10 +55,14 @@ class Baselines:
         lead = max(self.speeds.values()) / self.speeds[self.own] if self.own in self.speeds else 1.0
         return lead if lead >= NOTICEABLE else 1.0
 
+    def estimate_seconds_alone(self, times: JobTimes) -> float:
+        """Return how long the fastest machine alone would take for a step or a job with these times."""
+        passes = min(1.0, self.pass_share) * times.alone["computing"] + times.alone.get("evaluation", 0.0)
+        return sum(times.alone.values()) - passes * (1 - 1 / self._lead)
+
     def compute_gain_over_fastest(self, times: JobTimes) -> float:
         """Return how many times as fast as the fastest machine alone the run is."""
-        passes = min(1.0, self.pass_share) * times.alone["computing"] + times.alone.get("evaluation", 0.0)
-        return times.speedup - passes * (1 - 1 / self._lead) / sum(times.spent.values())
+        return self.estimate_seconds_alone(times) / sum(times.spent.values())
 
     def compute_padding_gain(self, times: JobTimes) -> float:
         """Return the factor of the run's gain that comes from less padding, and not from more machines."""

@@ -145,17 +145,12 @@ def estimate_stock_steps(
     get_busy_seconds: Callable[[TrainingTotals], float] = _compute_busy_seconds,
 ) -> stock.StockSteps:
     """Estimate the stock job's step for the same global batch, on the fastest machine and on all."""
-    if summary.link is None or summary.times is None or "ddp_step_seconds_min" not in metrics:
+    if summary.link is None or summary.mean_step is None or "ddp_step_seconds_min" not in metrics:
         return {}
     if summary.is_one_computer:
         return {}
     job = summary.stock_job
-    local = summary.totals[0][0]
-    usual = JobTimes.add_up(*(summary.recent_steps or [summary.times]))
-    fastest = summary.baselines.compute_gain_over_fastest(usual) * sum(usual.spent.values())
-    growth = fastest / (usual.spent["computing"] + usual.spent["exchange"])
-    # On one machine only the compute time grows. Checkpoints take as long as in this run.
-    alone = get_busy_seconds(local) + (growth - 1) * local.compute_seconds
+    alone = summary.baselines.estimate_seconds_alone(summary.mean_step)
     busy = max(get_busy_seconds(totals) for unit in summary.totals for totals in unit)
     bf16_factor = 2 / summary.weight_itemsize
     shortest, _ = _estimate_ddp_step_time(summary, summary.link, busy, metrics, bf16_factor)

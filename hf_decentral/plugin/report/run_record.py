@@ -16,7 +16,7 @@ import torch
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.job.config.strategy import AUTO, OFF
 from hf_decentral.plugin.global_batch import explain_unused_balance
-from hf_decentral.plugin.report.fastest import compute_pass_share
+from hf_decentral.plugin.report.fastest import Baselines, compute_pass_share
 from hf_decentral.plugin.report.rank_totals import (
     publish_totals,
     read_totals_of_other_ranks,
@@ -25,6 +25,7 @@ from hf_decentral.plugin.report.rank_totals import (
 from hf_decentral.sync.chooser.step_ratios import is_ratio_assumed
 from hf_decentral.sync.codecs.gradients.formats import PLAIN
 from hf_decentral.sync.handlers.base import SyncHandler
+from hf_decentral.sync.handlers.job_clock import JobClock, JobTimes
 from hf_decentral.sync.handlers.tally import TrainingTotals
 from hf_decentral.sync.replicas.parameters import get_trainable_shards
 from hf_decentral.sync.transport.script_totals import script_collectives
@@ -36,7 +37,6 @@ if TYPE_CHECKING:
     from hf_decentral.plugin.report.format_bits import FormatBits
     from hf_decentral.plugin.report.summary import RunSummary
     from hf_decentral.sync.chooser.ranking import Choice
-    from hf_decentral.sync.handlers.job_clock import JobTimes
 
 logger = logging.getLogger(__name__)
 # The run's speed is first compared with one machine's at this step. By then the gradient format is chosen,
@@ -180,8 +180,6 @@ class RunRecord:
 
     def start_timing_steps(self, began: float, device: torch.device) -> None:
         """Count the steps from zero, for a run that began at this ``time.perf_counter()``."""
-        from hf_decentral.sync.handlers.job_clock import JobClock
-
         self.steps = 0
         if self._state.machines.is_reporter and device.type in ("cpu", "cuda"):
             self._tally.clock = JobClock(began, device, self._read_sync_and_script_wait_seconds)
@@ -272,10 +270,11 @@ class RunRecord:
         steps = self.timed_steps
         if not steps or self._tally.get_totals().waited_seconds is None:
             return 0.0
-        growth = median(step.alone["computing"] / step.spent["computing"] for step in steps)
-        # The choice's figures rest on the slowest machine's step, and this machine may be faster.
-        busy = median(step.spent["computing"] + step.spent["exchange"] for step in steps)
-        return growth * min(busy, choice.compute_seconds)
+        step = JobTimes.add_up(*steps).scaled(1 / len(steps))
+        # The choice is made for an average step, and these few may be longer, or may have compiled.
+        busy = step.spent["computing"] + step.spent["exchange"]
+        step = step.scaled(min(1.0, choice.compute_seconds / busy))
+        return Baselines(names={}, speeds={}).estimate_seconds_alone(step)  # the others have not reported yet
 
     # ---- the summary of all processes ----
 
@@ -315,7 +314,7 @@ class RunRecord:
             chosen_format=", ".join(filter(None, state.chosen_formats)),
             stock_job=state.stock,
             weight_itemsize=self._weight_itemsize,
-            recent_steps=list(tally.clock.recent) if tally.clock else [],
+            mean_step=tally.clock.read_mean_step() if tally.clock and are_waits_timed else None,
             compares_with_stock=self.has_stock_job,
             devices=state.devices,
         )

@@ -22,7 +22,7 @@ class Saving:
     Attributes:
         own_job: the stock job's seconds, or one machine's if the script runs on only one without us.
         own_start: the part of them that sends the model at the start.
-        alone: one machine's seconds.
+        alone: the fastest machine's seconds.
         step_ratio: the run's steps to the same loss, over the own job's.
     """
 
@@ -51,9 +51,10 @@ def estimate_saving(summary: RunSummary, choice: Choice | None, model_bytes: int
 
     ratio = summary.step_ratio if summary.step_ratio > SAME_LOSS_RATIO else 1.0
     spent = sum(times.spent.values())
-    alone = sum(times.alone.values()) / ratio
+    alone = summary.baselines.estimate_seconds_alone(times) / ratio
     if not summary.compares_with_stock:
-        return Saving(spent, own_job=alone, own_start=0.0, alone=alone, step_ratio=ratio)
+        own_machine = sum(times.alone.values()) / ratio
+        return Saving(spent, own_job=own_machine, own_start=0.0, alone=alone, step_ratio=ratio)
 
     bandwidth = summary.link.bits_per_second
     training = _estimate_stock_training(summary, times, choice, bandwidth) / ratio

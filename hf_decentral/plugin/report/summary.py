@@ -52,7 +52,7 @@ class RunSummary:
         shares_count_tokens: whether ``shares`` and ``relative_loads`` count tokens instead of samples.
         compares_with_stock: whether the baseline is the stock job on these machines, and not one machine.
         weight_itemsize: the bytes of one trained parameter, with which ``totals`` count DDP's traffic.
-        recent_steps: the times of the last steps.
+        mean_step: the part of ``times`` for one step after the first.
         is_one_computer: whether the machines are only launchers on one computer, without an emulated link.
         reads: the reporting process's wait for the workers' mean, after each step at which it read the model.
         devices: the kinds of device that have trained, such as "NVIDIA H200".
@@ -91,7 +91,7 @@ class RunSummary:
     compares_with_stock: bool = False
     stock_job: StockJob = field(default_factory=StockJob)
     weight_itemsize: int = 4
-    recent_steps: Sequence[JobTimes] = ()
+    mean_step: JobTimes | None = None
     is_one_computer: bool = False
     reads: Sequence[float] = ()
     devices: str = ""

@@ -50,6 +50,11 @@ class JobTimes(NamedTuple):
                 total.alone[part] += times.alone[part]
         return total
 
+    def scaled(self, factor: float) -> JobTimes:
+        """Return these times multiplied by a factor."""
+        spent, alone = ({part: factor * seconds for part, seconds in own.items()} for own in self)
+        return JobTimes(defaultdict(float, spent), defaultdict(float, alone))
+
 
 class Lap(NamedTuple):
     """A stretch of computing. For ``preempted`` of its seconds, other threads had the processor."""
@@ -77,7 +82,9 @@ class JobClock:
         self._last = (began, 0.0, *read_waits())
         self._part = "forward"
         self._laps = list[Lap]()
-        self._job = JobTimes.add_up()
+        self._job = JobTimes.add_up()  # until the end of the last step, and without the first
+        self._first_step = JobTimes.add_up()
+        self._outside = JobTimes.add_up()  # since the last step
         self._step = JobTimes.add_up()
         self._passes: deque[float] = deque(maxlen=_RECENT_STEPS)
         self._unit_seconds = 0.0  # of this machine's passes alone, for one unit of a step's size
@@ -114,8 +121,8 @@ class JobClock:
         part = part or self._part
         busy = seconds - waited - collectives
         if part in OUTSIDE_STEPS:
-            self._job.spent[part] += seconds
-            self._job.alone[part] += 0.0 if part == "start" else max(0.0, busy)
+            self._outside.spent[part] += seconds
+            self._outside.alone[part] += 0.0 if part == "start" else max(0.0, busy)
             return
         self._step.spent["waiting"] += waited
         self._step.spent["collectives"] += collectives
@@ -124,9 +131,9 @@ class JobClock:
 
     def end_evaluation_lap(self, alone_seconds: float) -> None:
         """End a lap of evaluation whose time on this machine alone is known."""
-        before = self._job.alone["evaluation"]
+        before = self._outside.alone["evaluation"]
         self.end_lap("evaluation")
-        self._job.alone["evaluation"] = before + alone_seconds
+        self._outside.alone["evaluation"] = before + alone_seconds
 
     def end_step(self, scale: float, sizes: Sequence[float], has_chosen: bool, tokens: int = 0) -> None:
         """End a step, after its last lap.
@@ -163,14 +170,18 @@ class JobClock:
         if self.steps == 0:  # it warms up, and so is no sample
             self._first_taken_over = size - share
         elif self.steps == 1:
-            self._job.alone["computing"] += self._unit_seconds * self._first_taken_over
+            self._first_step.alone["computing"] += self._unit_seconds * self._first_taken_over
         alone["computing"] = spent["computing"] + self._unit_seconds * (size - share)
         self._last_share = share
         self.latest = self._step
         self.recent.append(self._step)
         if has_chosen:
             self.recent.clear()
-        self._job = JobTimes.add_up(self._job, self._step)
+        if self.steps:
+            self._job = JobTimes.add_up(self._job, self._outside, self._step)
+        else:
+            self._first_step = JobTimes.add_up(self._outside, self._step)
+        self._outside = JobTimes.add_up()
         self._step = JobTimes.add_up()
         self._laps = []
         self.steps += 1
@@ -188,11 +199,15 @@ class JobClock:
         """Return the times of the whole job until now."""
         self.end_lap()
         self._step.alone["computing"] = self._step.spent["computing"]
-        times = JobTimes.add_up(self._job, self._step)
+        times = JobTimes.add_up(self._first_step, self._job, self._outside, self._step)
         # After the last step, gossip brings the workers' weights together. No step has that cost.
         times.spent["last_wait"] = self._step.spent["waiting"]
-        times.spent["waiting"] = self._job.spent["waiting"]
+        times.spent["waiting"] = self._first_step.spent["waiting"] + self._job.spent["waiting"]
         return times
+
+    def read_mean_step(self) -> JobTimes:
+        """Return the mean of the steps after the first, with the evaluations and checkpoints between them."""
+        return self._job.scaled(1 / max(1, self.steps - 1))
 
 
 def estimate_pass_seconds(laps: Sequence[Lap], sizes: Sequence[float] = ()) -> tuple[float, float]:

@@ -31,7 +31,8 @@ def make_run(speeds, seconds, rate=1e5, **more):
     totals = [[TrainingTotals(11, seconds, seconds - computing, 1e6, 8e6, computing / 10)]] * len(speeds)
     names, link = dict(enumerate(["home", "rented", "second"])), LinkBandwidth(rate, False)
     each = {unit: 1 / speed for unit, speed in enumerate(speeds)}
-    return RunSummary("machine", totals, each, names, link, times=times, is_trainer=True, **more)
+    more |= {"times": times, "mean_step": times.scaled(1 / 10), "is_trainer": True}
+    return RunSummary("machine", totals, each, names, link, **more)
 
 
 def describe(run):
