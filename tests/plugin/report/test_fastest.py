@@ -55,7 +55,7 @@ def describe(run):
 def test_both_lines_compare_with_a_faster_machine(monkeypatch, speeds, seconds, gains, advice):
     monkeypatch.setenv(*LaunchInfo().to_environment().popitem())
     run = make_run(speeds, seconds)
-    for text in (describe(run), format_early_line(run, [run.times] * 2)):
+    for text in (describe(run), format_early_line(run, [run.mean_step] * 2)):
         found = re.findall(r"([\d.]+) times as fast as (.+?) alone", text)
         fastest_first = list(zip(gains, ["this machine", "rented"], strict=False))[::-1]
         assert [(float(x), name) for x, name in found] == fastest_first
@@ -107,7 +107,7 @@ def test_under_our_launcher_the_gain_over_one_machine_comes_second_if_the_stock_
 
 def test_launchers_on_one_computer_claim_no_speed():
     run = make_run((1, 1), 500, 1e9, compares_with_stock=True, is_one_computer=True)
-    for text in (describe(run), format_early_line(run, [run.times] * 2)):
+    for text in (describe(run), format_early_line(run, [run.mean_step] * 2)):
         assert "no speedup is estimated" in text and not re.search("as fast|would take", text)
 
 
@@ -149,7 +149,7 @@ def test_further_steps_count_against_the_first_machine():
 def test_a_detached_run_names_its_first_machine(monkeypatch):
     monkeypatch.setenv(DETACHED_VARIABLE, "1")
     run = replace(make_run((1, 4), 30), names={0: "alpha", 1: "beta"})
-    for text in (describe(run), format_early_line(run, [run.times] * 2)):
+    for text in (describe(run), format_early_line(run, [run.mean_step] * 2)):
         assert "3.33 times as fast as alpha alone" in text and "this machine" not in text
         assert "alpha slows the job, so leave it out of --ssh" in text
 
