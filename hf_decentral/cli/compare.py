@@ -17,6 +17,7 @@ from hf_decentral.errors import SettingsError, out_of_range_error
 from hf_decentral.job.config.launch_file import read_launch_file
 from hf_decentral.job.config.options import option
 from hf_decentral.job.planner.units import format_link_rate, normalize_bit_rate_flag
+from hf_decentral.launch.slurm.job import SlurmJob
 from hf_decentral.script_patches.lookup import check_script_exists, find_runnable_module_spec
 from hf_decentral.startup import find_default_launcher_config, find_optim_flag
 from hf_decentral.tools.bench.compare_methods import DEFAULT_METHODS, FEWEST_STEPS, parse_methods, say
@@ -45,6 +46,8 @@ class CompareCommand:
     On a cluster, give it on each node in place of `accelerate launch`:
 
     hf-decentral compare --config_file cluster.yaml --machine_rank 0 train.py ARGS
+
+    Under `srun`, it finds the job's nodes and GPUs by itself.
 
     Before you rent one, emulate it on this machine:
 
@@ -76,9 +79,7 @@ class CompareCommand:
     num_processes: int | None = option(
         "As in `accelerate launch`. With --nodes, the default is one for each."
     )
-    machine_rank: int | None = option(
-        "As in `accelerate launch`. Under Slurm, the default is the node's number."
-    )
+    machine_rank: int | None = option("As in `accelerate launch`.")
     main_process_ip: str | None = option("As in `accelerate launch`.")
     main_process_port: int | None = option("As in `accelerate launch`. The next port is needed too.")
     mixed_precision: str | None = option("As in `accelerate launch`.")
@@ -190,8 +191,8 @@ class CompareCommand:
         """Return the cluster of the launch file and the flags, and a sentence that describes it."""
         config = self.config_file or find_default_launcher_config()
         settings = read_launch_file(config, "--config_file") if config else {}
-        if "SLURM_NODEID" in os.environ:
-            settings["machine_rank"] = os.environ["SLURM_NODEID"]
+        if int(os.environ.get("SLURM_STEP_NUM_NODES", "0")) > 1:
+            settings |= _read_slurm_step()
         settings |= {name: getattr(self, name) for name in _LAUNCHER_FLAGS if getattr(self, name) is not None}
         nodes = _read_number(settings, "num_machines", 1)
         if nodes < 2 or not settings.get("main_process_ip"):
@@ -218,6 +219,21 @@ class CompareCommand:
 
     def _list_flags(self) -> tuple[str, ...]:
         return (f"--mixed_precision={self.mixed_precision}",) if self.mixed_precision else ()
+
+
+def _read_slurm_step() -> dict[str, int | str]:
+    """Return the launcher's settings for the nodes on which ``srun`` has started this command."""
+    job = SlurmJob.from_environment()
+    tasks = int(os.environ["SLURM_STEP_NUM_TASKS"])
+    nodes = int(os.environ["SLURM_STEP_NUM_NODES"])
+    if not tasks == nodes == job.nodes:
+        raise SettingsError(
+            f"srun has started {tasks} tasks on {nodes} of the job's {job.nodes} nodes",
+            "expected one task on each node of the job, which starts a process for each GPU",
+            f"give srun --nodes {job.nodes} --ntasks-per-node 1",
+        )
+    own = {"num_processes": nodes * job.workers_per_node, "machine_rank": int(os.environ["SLURM_NODEID"])}
+    return job.read_machine_settings(nodes) | own
 
 
 def _read_number(settings: dict[str, Any], name: str, default: int) -> int:

@@ -78,6 +78,20 @@ def test_the_cluster_guides_job_gossips_on_all_cores(cluster):
     assert job.log.count("binding none 3") == 4, job.log
 
 
+def test_compare_finds_the_nodes_of_its_step(cluster):
+    (srun,) = (words for words in guide.read_shell_commands("guides/compare.md") if words[0] == "srun")
+    srun = ["1" if word == "4" else word for word in srun[: srun.index("train.py")]]
+    script = [ROOT / "scripts/examples/train.py", "--output_dir=out"]
+    output = cluster.run(*srun, "--methods=one_machine,int4", "--steps=20", *script).stdout
+    assert "2 nodes train, with 1 CPU worker each" in output
+    (result,) = cluster.folder.glob("runs/compare/*/compare.json")
+    assert [len(row["losses"]) for row in read_json(result)["methods"]] == [20] * 3, output
+
+    srun[srun.index("--ntasks-per-node") + 1] = "2"
+    refused = cluster.run(*srun, *script, check=False)
+    assert refused.returncode and "--ntasks-per-node 1" in refused.stderr
+
+
 def test_a_dry_run_and_a_wrong_flag_train_nothing(cluster):
     earlier = cluster.folder / "runs/gpt2-paper/commands.sh"
     earlier.parent.mkdir(parents=True)

@@ -118,13 +118,15 @@ class SlurmJob:
                 stack.callback(signal.signal, number, signal.signal(number, record))
             yield
 
-    def build_machine_flags(self, nodes: int) -> list[str]:
-        """Return the flags with which ``accelerate launch`` finds the other nodes of a step."""
-        first = run_slurm_command("scontrol", "show", "hostnames", os.environ["SLURM_JOB_NODELIST"]).split()[
-            0
-        ]
+    def read_machine_settings(self, nodes: int) -> dict[str, int | str]:
+        """Return the settings with which ``accelerate launch`` finds the other nodes of a step."""
+        names = run_slurm_command("scontrol", "show", "hostnames", os.environ["SLURM_JOB_NODELIST"])
         port = _FIRST_PORT + int(self.number) % _PORTS  # jobs may share a node
-        return [f"--num_machines={nodes}", f"--main_process_ip={first}", f"--main_process_port={port}"]
+        return {"num_machines": nodes, "main_process_ip": names.split()[0], "main_process_port": port}
+
+    def build_machine_flags(self, nodes: int) -> list[str]:
+        """Return those settings as flags."""
+        return [f"--{name}={value}" for name, value in self.read_machine_settings(nodes).items()]
 
     def run_step(self, command: Sequence[str], nodes: int, log: Path | None = None) -> StepResult:
         """Run a command once on each node, and wait for it. Its output is also appended to ``log``."""

@@ -28,6 +28,7 @@ DEFAULT_MINUTES = 10
 _FEWEST_STOCK_STEPS = 4
 _UNLIMITED_STEPS = 10**9  # until the first method's time is over
 _FAR_SLOWER = 2.5  # times the first method's time
+_POLL_SECONDS_PER_STEP = 1e-4
 _STALL_SECONDS = 900  # without a step
 
 
@@ -95,8 +96,8 @@ def _run_trial(
         done = 0
         last_progress = time.monotonic()
         while (problem := trial.poll()) is None:
-            time.sleep(POLL_SECONDS)
-            # Only worker 0's times decide here, and this loop shares the cores that it measures.
+            # This loop shares the cores that it measures, and its work grows with the steps.
+            time.sleep(max(POLL_SECONDS, done * _POLL_SECONDS_PER_STEP))
             row = summarize(method, {0: trial.records.get(0, [])}, nodes)
             if len(row.seconds) > done:
                 progress.update(len(row.seconds) - done)

@@ -17,7 +17,8 @@ FEWEST_JUDGED_STEPS = 50
 _LOSS_WINDOW = 0.2  # the last share of the steps, whose losses are averaged
 _SAME_LOSS = 0.005  # of the loss; two seeds of a short run differ by about that much
 _LARGEST_CHANCE = 0.05  # of the loss
-_SAME_SPEED = 0.05  # of the time
+_SAME_SPEED = 0.1  # of the time; two launches of one job have differed by that much
+_MAYBE_FASTER = 0.05
 _SAME_BYTES = 0.9
 _FEWEST_COUNTED_BYTES = 1e5  # in a step; with fewer, InfiniBand may carry the gradients unseen
 _BLOCKS = 5  # of steps, between which the noise in their time is measured
@@ -226,7 +227,7 @@ class Comparison:
                     f"{row.label} is {_describe_speed(row, best)} {best.label}, but its loss is "
                     f"{_describe_gap(gaps[row.label] or 0)}. Short trials can overstate such a gap."
                 )
-            elif row in usable and (1 + _SAME_SPEED) * row.job_seconds < best.job_seconds:
+            elif row in usable and (1 + _MAYBE_FASTER) * row.job_seconds < best.job_seconds:
                 sentences.append(f"{row.label} may be faster, but the times vary too much to tell.")
         return sentences
 
