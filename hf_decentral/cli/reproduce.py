@@ -70,7 +70,7 @@ class ReproduceCommand(ReproduceSettings):
 
         # Only this process's children can use its emulated hosts, so such runs cannot be Slurm job steps.
         slurm_trainer = None
-        if slurm_job is not None and experiment.link == "none":
+        if slurm_job is not None and (experiment.link == "none" or experiment.hosts > 1):
             slurm_trainer = SlurmTrainer(slurm_job, experiment)
         runner = ExperimentRunner(
             experiment,

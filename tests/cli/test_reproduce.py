@@ -56,7 +56,9 @@ def test_a_dry_run_notes_problems_of_the_data_and_still_prints_its_commands(flag
         Path("my").mkdir(exist_ok=True)
         Path("my", name).write_text(text)
     output = reproduce(f"--dry-run --size small {flags}")
-    notes = re.findall(r"^# ('my|The runs would|There is no file)(.*)", output, flags=re.M)
+    notes = re.findall(
+        r"^# ('my|The runs would|There is no file)(?!.*not in the cache)(.*)", output, flags=re.M
+    )
     assert [note in "".join(found) for found in notes] == [True] * bool(note), output
     assert "--output_dir" in output and os.listdir() == ["my"] * bool(files)
 
@@ -95,7 +97,7 @@ def test_a_dry_run_ends_with_a_flag_that_the_script_refuses(flags, run, problem)
 def test_a_dry_run_accepts_a_baseline_that_has_yet_to_train_and_flags_for_gpus(monkeypatch, flags):
     monkeypatch.setenv("DECENTRAL_ORDER", "unknown")  # the runs do not get it
     variables = dict(os.environ)
-    assert "would fail" not in reproduce(f"--dry-run {flags}")
+    assert "# The run '" not in reproduce(f"--dry-run {flags}")
     assert os.environ == variables
 
 
@@ -146,7 +148,7 @@ def test_flags_reach_their_runs_unchanged():
         ("gpt2 -- --max_seconds 5", "use --seconds"),
         ("translation --seconds 5", "only for gpt2"),
         ("gpt2 --hosts 3 --workers 4", "multiple of --hosts"),
-        ("gpt2 --size paper --link 1gbit", "real hosts"),
+        ("gpt2 --size paper --link 25", "bandwidth of a link"),
         ("gpt2 --recipe missing.yaml", "cannot be used"),
         ("translation -- --train_file pairs.tsv --hold_out false", "only training pairs"),
     ],
@@ -349,7 +351,7 @@ def test_a_diverged_variant_fails_the_command_and_leaves_the_others_their_report
 
 
 def test_the_script_for_several_hosts_trains_on_after_a_run_has_diverged(monkeypatch):
-    monkeypatch.setattr(launchers, "build_cluster_launcher", lambda workers: ["sh", "-c", 'eval "$9"', "sh"])
+    monkeypatch.setattr(launchers, "build_cluster_launcher", lambda *_: ["sh", "-c", 'eval "$9"', "sh"])
     folders = [Path("first"), Path("second")]
     for folder in folders:
         folder.mkdir()

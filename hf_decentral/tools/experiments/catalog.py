@@ -8,13 +8,16 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from hf_decentral import topology as topologies
 from hf_decentral.errors import LaunchError
 from hf_decentral.job.checkpoint.directory import (
     RUN_FOLDER_PREFIX,
     TRAINER_PREFIX,
 )
-from hf_decentral.job.config.strategy import AUTO
+from hf_decentral.job.config.settings import FLAG_FIELDS, import_algorithms_module
+from hf_decentral.job.config.strategy import AUTO, COMPRESSION
 from hf_decentral.sync.codecs.gradients.formats import QUANTIZED, get_gradient_format_title
+from hf_decentral.tools.bench.compare_methods import parse_method
 from hf_decentral.tools.experiments import paper_steps
 
 PACKAGE = Path(__file__).resolve().parents[2]
@@ -29,12 +32,12 @@ class TrainingVariant:
 
     Attributes:
         label: the name in tables; ``{optim}`` is replaced by the optimizer that the run used.
-        averaging: None leaves the averaging method to the topology ``auto``.
+        topology, averaging: None leaves it to the method or algorithm in ``flags``, or to ``topology=auto``.
         flags: the training script's flags that select this method.
     """
 
     label: str
-    topology: str
+    topology: str | None
     averaging: str | None = "plain"
     flags: Flags = field(default_factory=dict)
 
@@ -51,6 +54,18 @@ GOSSIP = "gossip"
 GOSSIP_WITHOUT_EMULATION = {"topology": "complete", "averaging": "stream(10, 2)"}
 """Its flags where times are computed: ``auto`` would measure the loopback instead of the slow link."""
 
+
+def _build_compared_variant(name: str) -> TrainingVariant:
+    """Return the variant for a method of ``hf-decentral compare``."""
+    method = parse_method(name)
+    if method.rank:
+        return TrainingVariant(method.label, "allreduce", flags={"powersgd_rank": method.rank})
+    flags = {FLAG_FIELDS[setting]: value for setting, value in method.settings}
+    if "algorithm" in flags:
+        flags["optim"] = import_algorithms_module().build(name).optimizer
+    return TrainingVariant(method.label, None, None, flags)
+
+
 VARIANTS = {
     "allreduce": TrainingVariant("All-Reduce", "allreduce"),
     "allreduce+bf16": TrainingVariant("DDP bf16 hook", "allreduce", "bf16"),
@@ -58,6 +73,8 @@ VARIANTS = {
         f"allreduce+{name}": TrainingVariant(get_gradient_format_title(name), "allreduce", name)
         for name in QUANTIZED
     },
+    **{name: _build_compared_variant(name) for name in (AUTO, COMPRESSION)},
+    "ddp_powersgd": _build_compared_variant("powersgd"),
     GOSSIP: TrainingVariant("{optim}, automatic gossip", AUTO, None),
     "gossip+int4": TrainingVariant("gossip in 4 bits", "one_peer_exponential", "int4", {"optim": "adamw"}),
     "dadam": TrainingVariant("{optim} on aer", "aer", flags={"optim": "adamw"}),
@@ -72,12 +89,17 @@ _TABLE_2 = ("allreduce", "aer", "complete", "dadam", "dadam_complete")  # the pa
 
 
 def get_variant(name: str) -> TrainingVariant:
-    """Return the training variant with this name: an entry of ``VARIANTS``, or else one parsed from
-    ``TOPOLOGY[+AVERAGING]``.
-    """
+    """Return an entry of ``VARIANTS``, PowerSGD with a rank, an algorithm, or ``TOPOLOGY[+AVERAGING]``."""
+    if name in VARIANTS:
+        return VARIANTS[name]
+    if name.startswith(("powersgd", "ddp_powersgd")):
+        # `hf-decentral bench` writes the rank after a colon, and `compare` in brackets.
+        return _build_compared_variant(re.sub(r":(.*)", r"(\1)", name.removeprefix("ddp_")))
     topology, _, averaging = name.partition("+")
+    if topology not in topologies.names() and name in import_algorithms_module().names():
+        return _build_compared_variant(name)
     label = f"All-Reduce, {averaging}" if topology == "allreduce" else f"{{optim}} on {name}"
-    return VARIANTS.get(name) or TrainingVariant(label, topology, averaging or "plain")
+    return TrainingVariant(label, topology, averaging or "plain")
 
 
 def get_folder_name(variant: str) -> str:

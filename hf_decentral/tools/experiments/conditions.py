@@ -13,7 +13,7 @@ from hf_decentral.tools.experiments.results import FinishedRun, MethodRuns
 # 2 %, for the progress bar and the kernel's threads; one busy process takes up to half.
 MAX_DISTURBANCE = 0.1
 # A step of gossip on the paper's A100s, which is almost all computing.
-_GPT2_STEP_SECONDS = 0.18
+GPT2_STEP_SECONDS = 0.18
 _SAME_WAIT = 0.02  # of the time
 
 
@@ -28,7 +28,7 @@ class Conditions:
 
     Attributes:
         about: a description of the setup.
-        link: the emulated or assumed rate of each worker's link.
+        link: the emulated or assumed rate of each worker's link, or the limit of each real host's.
         computed_link: the bandwidth used to estimate times from the bytes sent; None if times were measured.
         diverged: the names of the runs that diverged, and so have no results.
     """
@@ -68,11 +68,15 @@ class Conditions:
             caveats.append("These runs do not record whether there was a network between their workers")
         return caveats
 
+    @property
+    def _has_real_hosts(self) -> bool:
+        return self.about.endswith((" hosts", f" hosts at {self.link}"))
+
     def _has_link(self, methods: Sequence[MethodRuns]) -> bool | None:
         """Return whether a real, emulated or assumed link lay between the workers; None if it is unknown."""
         if self.computed_link or parse_bit_rate(self.link) or "emulated network" in self.about:
             return True
-        if self.about.endswith(" hosts"):  # real ones, which may all have the same name
+        if self._has_real_hosts:  # they may all have the same name
             return True
         runs = [run for each in methods for run in each.runs if run.was_trained and run.get("workers") != 1]
         if all(run.get("machines") for run in runs):
@@ -96,7 +100,8 @@ class Conditions:
             start = f"{ddp.label}'s transfers take"
         else:
             return None
-        scale = _describe_similar_cluster(share, ddp.runs[0].get("workers")) if rate else ""
+        is_emulated = rate and not self._has_real_hosts
+        scale = _describe_similar_cluster(share, ddp.runs[0].get("workers")) if is_emulated else ""
         return f"{start} {100 * share:.0f} % of its time{scale}"
 
 
@@ -109,12 +114,12 @@ def _describe_similar_cluster(share: float, workers: int | None) -> str:
         return ""
     from hf_decentral.job.planner.ddp_wait import DdpJob  # here, so that --help loads no numpy
 
-    gpt2 = DdpJob(MODELS["gpt2"] * DTYPES["float32"], workers, _GPT2_STEP_SECONDS)
+    gpt2 = DdpJob(MODELS["gpt2"] * DTYPES["float32"], workers, GPT2_STEP_SECONDS)
     bandwidth = gpt2.find_bandwidth(share)
     predicted = gpt2.predict_wait_share(bandwidth)
     if abs(predicted - share) > _SAME_WAIT:  # many workers wait longer than this for each other alone
         return ""
     return (
         f"; the planner predicts a wait of {100 * predicted:.0f} % for GPT-2 124M on {workers} A100s linked "
-        f"at {bandwidth / 1e9:g} Gbit/s ({_GPT2_STEP_SECONDS} s of compute a step)"
+        f"at {bandwidth / 1e9:g} Gbit/s ({GPT2_STEP_SECONDS} s of compute a step)"
     )

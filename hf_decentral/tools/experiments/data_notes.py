@@ -2,13 +2,22 @@
 
 from __future__ import annotations
 
+import os
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 
 from hf_decentral.errors import DecentralizedError
 from hf_decentral.tools.experiments import translation_languages
-from hf_decentral.tools.experiments.experiment import DATA_FLAGS, GPT2_BATCH_SIZE, Experiment, is_flag_on
+from hf_decentral.tools.experiments.data_space import has_cached_dataset, locate_download
+from hf_decentral.tools.experiments.experiment import (
+    DATA_FLAGS,
+    GPT2_BATCH_SIZE,
+    Experiment,
+    get_hub_dataset,
+    is_flag_on,
+)
+from hf_decentral.tools.experiments.resume import RunFolderState
 from hf_decentral.tools.text import corpus, hub, pairs
 from hf_decentral.tools.text.direction import DEFAULT_SOURCE, DEFAULT_TARGET, Direction
 from hf_decentral.tools.text.held_out import check_enough_to_hold_out
@@ -18,6 +27,7 @@ from hf_decentral.utils.log import format_with_unit
 Values = Mapping[str, object]
 _WITHOUT_VALIDATION_PAIRS = ("hold_out", "paper_protocol", "time_only")
 _MANY_EPOCHS = 10
+_ANSWER_SECONDS = 10
 _MOST_BYTES = 20_000_000  # to read, so that a dry run stays quick
 
 
@@ -41,6 +51,35 @@ def list_data_notes(experiment: Experiment) -> list[str]:
         return list(_check_local_data(experiment, values, name))
     except DecentralizedError as error:
         return [f"The runs would fail here: {' '.join(str(error).split())}"]
+
+
+def list_unreachable_downloads(experiment: Experiment, runs: Sequence[RunFolderState]) -> list[str]:
+    """Return a sentence for each dataset, model and tokenizer that neither the cache nor the Hub gives."""
+    from huggingface_hub import HfApi
+
+    missing: dict[tuple[str, str], str] = {}
+    for state in runs:
+        values = experiment.merge_with_recipe(state.job.flags)
+        dataset = get_hub_dataset(values)
+        if dataset and not has_cached_dataset(dataset, values):
+            missing["dataset", dataset] = "dataset"
+        for flag in ("model", "tokenizer"):
+            name = str(values.get(flag) or "bpe:")
+            is_local = name.startswith("bpe:") or os.path.exists(os.path.expanduser(name))
+            if not is_local and not locate_download("model", name).exists():
+                missing["model", name] = flag
+
+    notes = []
+    for (kind, name), content in missing.items():
+        try:
+            HfApi().repo_info(name, repo_type=kind, timeout=_ANSWER_SECONDS)
+        except Exception as error:  # of the Hub or its HTTP client
+            notes.append(
+                f"The runs would fail here: the {content} {name!r} is not in the cache, and the Hub does not "
+                f"give it ({type(error).__name__}). Check its name, or run --prepare-only on a machine that "
+                "reaches the Hub and has the same HF_HOME."
+            )
+    return notes
 
 
 def _check_local_data(experiment: Experiment, values: Values, name: str) -> Iterator[str]:

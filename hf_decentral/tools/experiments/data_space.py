@@ -47,13 +47,9 @@ def estimate_data_caches(values: Mapping[str, object]) -> list[DiskUse]:
     text = _TEXT_BYTES.get(f"{name}:{config}") or _TEXT_BYTES.get(str(name))
     if name is None or text is None or is_flag_on(values, "streaming"):
         return []
-    import datasets  # slow to import
-    from huggingface_hub import constants
-
-    downloads = Path(constants.HF_HUB_CACHE, f"datasets--{name.replace('/', '--')}")
     copies = [
-        DiskUse("the download", downloads, _DOWNLOAD * text),
-        DiskUse("its Arrow copy", Path(datasets.config.HF_DATASETS_CACHE, name.replace("/", "___")), text),
+        DiskUse("the download", locate_download("dataset", name), _DOWNLOAD * text),
+        DiskUse("its Arrow copy", _locate_arrow_copy(name), text),
     ]
     if values.get("dataset_name"):
         pairs = pair_cache.get_entry_folder().parent
@@ -63,6 +59,29 @@ def estimate_data_caches(values: Mapping[str, object]) -> list[DiskUse]:
         copies = [use for use in copies if os.path.exists(use.folder)]
     spare = [use._replace(is_only_for_preparing=True) for use in copies]
     return [*spare, DiskUse("the tokens", tokens, _TOKENS * text)]
+
+
+def locate_download(kind: str, name: str) -> Path:
+    """Return the folder in the Hub's cache of a ``"model"`` or a ``"dataset"``."""
+    from huggingface_hub import constants
+
+    return Path(constants.HF_HUB_CACHE, f"{kind}s--{name.replace('/', '--')}")
+
+
+def _locate_arrow_copy(name: str) -> Path:
+    import datasets  # slow to import
+    from datasets.naming import camelcase_to_snakecase
+
+    owner, slash, dataset = name.rpartition("/")
+    folder = f"{owner}{slash}{camelcase_to_snakecase(dataset)}".replace("/", "___")
+    return Path(datasets.config.HF_DATASETS_CACHE, folder)
+
+
+def has_cached_dataset(name: str, values: Mapping[str, object]) -> bool:
+    """Return whether a run with these flags can read its dataset without the Hub."""
+    if is_flag_on(values, "streaming"):
+        return False
+    return _locate_arrow_copy(name).exists() or (bool(values.get("dataset")) and _has_recorded_tokens(values))
 
 
 def _has_recorded_tokens(values: Mapping[str, object]) -> bool:
@@ -87,12 +106,25 @@ def check_free_space(uses: Iterable[DiskUse]) -> list[str]:
     missing: dict[int, float] = defaultdict(float)
     places: dict[int, Path] = {}
     for use in uses:
-        folder = use.folder.absolute()
-        existing = next(path for path in (folder, *folder.parents) if os.path.exists(path))
+        existing = _find_existing_parent(use.folder)
         device = existing.stat().st_dev
         places.setdefault(device, existing)
-        missing[device] += max(0, use.size - _count_bytes(folder))
+        missing[device] += max(0, use.size - _count_bytes(use.folder))
     return [_describe_room(places[device], size) for device, size in missing.items() if size]
+
+
+def list_unwritable_folders(folders: Iterable[Path]) -> list[str]:
+    """Return a line for each of these folders that could not be made or written to. Nothing is written."""
+    return [
+        f"The runs would fail here: {str(place)!r} is not a folder that they can write to."
+        for place in dict.fromkeys(map(_find_existing_parent, folders))
+        if not (place.is_dir() and os.access(place, os.W_OK))
+    ]
+
+
+def _find_existing_parent(folder: Path) -> Path:
+    folder = folder.absolute()
+    return next(path for path in (folder, *folder.parents) if os.path.exists(path))
 
 
 def _describe_room(place: Path, size: float) -> str:

@@ -13,7 +13,7 @@ from hf_decentral.errors import DataError, SettingsError, out_of_range_error, un
 from hf_decentral.job.planner.units import parse_bit_rate
 from hf_decentral.tools.experiments import catalog
 from hf_decentral.tools.experiments.catalog import Flags
-from hf_decentral.tools.experiments.former_defaults import choose_size_preset
+from hf_decentral.tools.experiments.former_defaults import choose_size_preset, choose_variant
 from hf_decentral.tools.experiments.records import choose_run_folder
 from hf_decentral.tools.experiments.revisions import read_pinned_commits
 from hf_decentral.tools.experiments.user_script import check_script_file, describe_script
@@ -48,6 +48,11 @@ class TrainingJob:
     folder: Path
     flags: Flags
 
+    @property
+    def gossips(self) -> bool:
+        """Whether each worker has its own weights from the first step on."""
+        return self.flags.get("topology") != "allreduce" and "decentral_method" not in self.flags
+
 
 @dataclass(frozen=True)
 class Experiment:
@@ -56,7 +61,7 @@ class Experiment:
     Attributes:
         workers: the number of workers over all hosts. On a single host each worker is treated as a host of
             its own.
-        link: the bandwidth of each worker's emulated link, or ``"none"``.
+        link: the bandwidth of each worker's emulated link, or the limit of each real host's; or ``"none"``.
         recipe: a hyperparameter file to use instead of the model size's default one.
         flags: script flags for all runs.
         variant_flags: script flags for the runs of one variant, by its name.
@@ -92,10 +97,7 @@ class Experiment:
         self._check_data_flags(self.merge_with_recipe(self.flags))
 
     def _check_hosts(self) -> None:
-        if parse_bit_rate(self.link) and self.hosts > 1:
-            raise out_of_range_error(
-                "--link", self.link, "no emulated link between real hosts", "add --hosts 1"
-            )
+        parse_bit_rate(self.link)
         if catalog.ALONE in self.variants and self.hosts > 1:
             raise out_of_range_error(
                 "--hosts", self.hosts, "1 for the variant 'alone'", "leave that variant out"
@@ -255,22 +257,36 @@ class Experiment:
         """Return the training script's flags for one variant: the model size's defaults, overridden by the
         user's flags and then by the variant's own.
         """
-        variant = catalog.get_variant(name)
+        variant = choose_variant(self.task, name, self.output_dir)
         flags = {**self.flags, **variant.flags, **self.variant_flags.get(name, {})}
         if self.recipe is None:
             default_flags = dict(self.size_preset.flags)
-            if variant.topology != "allreduce" and uses_accumadam(flags):
+            if variant.topology not in ("allreduce", None) and uses_accumadam(flags):
                 default_flags.update(self.size_preset.gossip_flags)
             flags = default_flags | flags
+        if variant.topology is None:
+            flags = self._get_baseline_flags() | flags
         # Translation needs no larger batch, since its --max_tokens already counts all workers.
         if name == catalog.ALONE and self.task == "gpt2":
             flags |= self._scale_batch_for_one_worker(flags)
         if _lacks_validation_file(self.merge_with_recipe(flags)):
             flags.setdefault("hold_out", True)
-        flags["topology"] = variant.topology
+        if variant.topology is not None:
+            flags["topology"] = variant.topology
         if variant.averaging is not None:
             flags["averaging"] = variant.averaging
         return flags
+
+    def _get_baseline_flags(self) -> dict[str, Any]:
+        """Return All-Reduce's hyperparameters, for a method that the recipe has none for.
+
+        The script would take the recipe's AccumAdam as a request for gossip, and DiLoCo's AdamW for DAdam.
+        """
+        recipe = self.recipe_values
+        flags = {name: recipe[name] for name in recipe.get("dadam") or () if name in recipe}
+        if recipe.get("average_every"):  # it belongs to the paper's method
+            flags["average_every"] = 0
+        return flags | dict(recipe.get("allreduce") or {})
 
     def _scale_batch_for_one_worker(self, flags: Flags) -> Flags:
         """Return the flag that gives a single GPT-2 worker the batch of all workers, if it needs one."""

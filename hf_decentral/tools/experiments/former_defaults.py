@@ -11,7 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from hf_decentral.job.checkpoint.directory import CheckpointDir
-from hf_decentral.job.config.strategy import ALLREDUCE
+from hf_decentral.job.config.strategy import ALLREDUCE, AUTO
 from hf_decentral.migrations import has_settings_of
 from hf_decentral.tools.experiments import catalog
 from hf_decentral.tools.experiments.records import FORMER_RECIPE, RECORD, read_record, strip_seed
@@ -55,6 +55,19 @@ def choose_size_preset(
     begun = {strip_seed(run.name) for run in runs}
     kept = [name for name in preset.former_variants if catalog.get_folder_name(name) in begun]
     return replace(preset, variants=tuple(dict.fromkeys((*preset.variants, *kept))))
+
+
+def choose_variant(task: str, name: str, output_dir: Path) -> catalog.TrainingVariant:
+    """Return what a variant's name means in this output folder. Up to 0.9.0, ``auto`` named a topology."""
+    runs = list_begun_runs(output_dir, catalog.TASKS[task].checkpoint_prefix) if name == AUTO else []
+    records = [read_record(run) or {} for run in runs if strip_seed(run.name) == AUTO]
+    if not any(record.get("topology") == AUTO for record in records):
+        return catalog.get_variant(name)
+    print_notice_once(
+        f"{str(output_dir)!r} holds runs in which the variant `auto` is gossip, so all its runs keep that "
+        "meaning. For `decentral_method: auto`, give another --output-dir."
+    )
+    return catalog.TrainingVariant("{optim} on auto", AUTO)
 
 
 def list_begun_runs(output_dir: Path, checkpoint_prefix: str) -> list[Path]:

@@ -16,6 +16,7 @@ from hf_decentral.errors import LaunchError
 from hf_decentral.launch.slurm.node import NODE_LAUNCHER
 from hf_decentral.tools.bench import launch
 from hf_decentral.tools.bench.namespaces import NamespaceHosts, RootlessNamespaceHosts
+from hf_decentral.tools.experiments import link_limit
 from hf_decentral.tools.experiments.catalog import ALONE, find_bundled_file
 from hf_decentral.tools.experiments.locks import LOCK
 from hf_decentral.tools.experiments.preflight import RunCheck
@@ -71,16 +72,18 @@ def _build_accelerate_command(workers: int, module: Sequence[str]) -> list[str]:
     ]
 
 
-def build_cluster_launcher(workers: int) -> list[str]:
+def build_cluster_launcher(workers: int, link: str = "none") -> list[str]:
     """Return the command that starts one host's workers, without the flags that describe the hosts."""
-    return [
-        *_build_env_unset_command(),
-        *_build_accelerate_command(workers, NODE_LAUNCHER),
-    ]
+    module = NODE_LAUNCHER if link == "none" else (link_limit.MODULE, link, *_STOCK_LAUNCHER)
+    return [*_build_env_unset_command(), *_build_accelerate_command(workers, module)]
 
 
 def build_cluster_script(
-    commands: Sequence[Sequence[str]], workers: int, hosts: int, folders: Sequence[Path] = ()
+    commands: Sequence[Sequence[str]],
+    workers: int,
+    hosts: int,
+    folders: Sequence[Path] = (),
+    link: str = "none",
 ) -> str:
     """Return a shell script, to be run on each host, that launches the training ``commands`` in order.
 
@@ -104,7 +107,7 @@ def build_cluster_script(
         lines += [
             "",
             *([shlex.join(["claim", str(folders[number])])] if folders else []),
-            f"run {shlex.join(build_cluster_launcher(workers))} \\",
+            f"run {shlex.join(build_cluster_launcher(workers, link))} \\",
             f'  --num_machines {hosts} --machine_rank "$MACHINE_RANK" \\',
             f'  --main_process_ip "$MASTER_ADDR" --main_process_port {_FIRST_PORT + number} \\',
             f"  {shlex.join(command)}",

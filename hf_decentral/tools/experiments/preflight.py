@@ -53,8 +53,6 @@ def _check_run_flags(script: ModuleType, run: RunCheck, is_dry_run: bool = False
     """Check a run's flags; return those with which the script prepares its data, or None if it streams."""
     from transformers import TrainingArguments  # the imports here are late, since they load torch
 
-    from hf_decentral.job.config.settings import get_settings_from_flags
-    from hf_decentral.job.config.sources import resolve_settings
     from hf_decentral.tools.experiments import pretraining_flags, translation_flags
     from hf_decentral.tools.experiments.recipe import parse_flag_values, parse_flags_and_recipe
 
@@ -71,7 +69,6 @@ def _check_run_flags(script: ModuleType, run: RunCheck, is_dry_run: bool = False
         translation_flags.check_settings(settings)
     else:
         pretraining_flags.check_pretraining_flags(settings)
-        resolve_settings(get_settings_from_flags(settings))
         pretraining_flags.split_batch(settings, run.workers)
     return None if getattr(settings, "streaming", False) else [*arguments, "--prepare_only"]
 

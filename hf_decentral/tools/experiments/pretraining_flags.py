@@ -18,7 +18,8 @@ from accelerate.utils import PrecisionType
 
 from hf_decentral.errors import SettingsError, out_of_range_error, unknown_name_error
 from hf_decentral.job.config.options import option
-from hf_decentral.job.config.settings import SettingFlags
+from hf_decentral.job.config.settings import SettingFlags, get_settings_from_flags
+from hf_decentral.job.config.sources import resolve_settings
 from hf_decentral.optimizers.table import get_optimizer_entry
 from hf_decentral.tools.experiments.recipe import (
     ABOVE_ZERO,
@@ -31,13 +32,14 @@ from hf_decentral.tools.experiments.recipe import (
     check_intervals,
 )
 from hf_decentral.tools.experiments.results import read_run
+from hf_decentral.tools.experiments.script_process import check_powersgd
 from hf_decentral.utils.log import format_with_unit
 
 _INTERVALS = {
     Interval(0, 1): "min_lr_ratio",  # it comes first, since min_lr may follow from it
     ABOVE_ZERO: "lr max_seconds embedding_scale step_scale",
     AT_LEAST_ZERO: "min_lr weight_decay warmup_steps eval_every eval_contexts save_every average_every",
-    AT_LEAST_ONE: "max_steps log_every n_head n_embd vocab_size",
+    AT_LEAST_ONE: "max_steps log_every n_head n_embd vocab_size powersgd_rank",
     BELOW_ONE: "beta1 beta2 dropout",
     SEED: "seed",
     TIMEOUT: "comm_timeout join_timeout",
@@ -70,6 +72,7 @@ class PretrainingFlags(SettingFlags):  # type: ignore[misc]
     max_seconds: float | None = option("Train this long: --max_steps and --eval_every are scaled to fit.")
     assumed_link: str = option("Bandwidth, as 50mbit, at which sent bytes use up --max_seconds.", "none")
     one_core: bool = option("Without GPUs, keep each worker on one core, for a fair comparison.", False)
+    powersgd_rank: int | None = option("Under All-Reduce, use torch's PowerSGD hook with this rank.")
     baseline: str | None = option("Folder of a finished run: the summary says when its loss was reached.")
     log_every: int = option("Steps between lines of metrics.jsonl.", 10)
     eval_every: int = option("Steps between validations of the consensus; 0: only at the end.", 100)
@@ -101,6 +104,9 @@ def check_pretraining_flags(settings: Any) -> None:
         raise out_of_range_error(
             "--streaming", True, "tokens that --prepare_only can store", "leave one of them out"
         )
+    check_powersgd(
+        settings.powersgd_rank, resolve_settings(get_settings_from_flags(settings)), precision == "fp16"
+    )
     if settings.optim:
         get_optimizer_entry(settings.optim)
     if settings.baseline and not settings.prepare_only:

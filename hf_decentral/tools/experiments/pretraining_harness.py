@@ -231,6 +231,8 @@ class PretrainingHarness:
         uses_ddp = not plugin.gossips and not plugin.settings.lighthouse
         if uses_ddp:
             tune_ddp(plugin.accelerator)
+            if settings.powersgd_rank:
+                script_process.use_powersgd(plugin, settings.powersgd_rank)
         self._model, self._optimizer, scheduler = plugin.accelerator.prepare(model, optimizer, scheduler)
         if uses_ddp and not is_quantized(plugin.averaging):
             restore_torch_reducer(self._model)  # the baselines are torch's own DDP

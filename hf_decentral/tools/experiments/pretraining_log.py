@@ -19,6 +19,7 @@ from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.tools.experiments.run_folder import RunFolder, check_loss, mark_unfinished
 from hf_decentral.tools.experiments.run_length import TrainingDuration
 from hf_decentral.tools.experiments.script_output import complete_summary, create_progress_bar
+from hf_decentral.tools.experiments.script_process import describe_averaging
 
 logger = logging.getLogger(__name__)
 
@@ -214,7 +215,7 @@ class PretrainingLog:
             task="gpt2",
             identity=identity,
             topology=plugin.topology,
-            averaging=plugin.averaging,
+            averaging=describe_averaging(plugin, self._settings.powersgd_rank),
             optim=self._settings.optim,
             workers=plugin.workers * self._count_live_hosts(),
             device=plugin.handler.state.devices,

@@ -18,6 +18,7 @@ from hf_decentral.job.config.flag_values import (
     parse_name_list,
 )
 from hf_decentral.job.config.options import option
+from hf_decentral.job.config.settings import import_algorithms_module
 from hf_decentral.tools.experiments import catalog
 from hf_decentral.tools.experiments.experiment import (
     Experiment,
@@ -28,8 +29,8 @@ from hf_decentral.tools.experiments.experiment import (
 from hf_decentral.tools.experiments.former_defaults import choose_size_preset
 
 VARIANTS_HELP = (
-    "Comma-separated variants, the baseline first: TOPOLOGY or TOPOLOGY+AVERAGING, such as aer+int8, or "
-    f"{', '.join(catalog.VARIANTS)}."
+    "Comma-separated variants, the baseline first: TOPOLOGY or TOPOLOGY+AVERAGING, such as aer+int8; "
+    f"an algorithm, such as diloco; or {', '.join(catalog.VARIANTS)}."
 )
 SIZE_HELP = (
     "quick: the paper's comparison in minutes, on bundled data and an emulated link; "
@@ -67,14 +68,14 @@ class ReproduceSettings:
     workers: int | None = option("Workers over all hosts; default: the size's.")
     hosts: int | None = option("Real machines; default: 1, and 4 for --size paper.")
     link: str | None = option(
-        "Emulate a link of this bandwidth for each worker, such as 200mbit; uses CPUs. "
-        "Default: none, but --size quick fits one to the processor."
+        "A bandwidth, such as 200mbit. One host emulates such a link for each worker, on CPUs; several hosts "
+        "are slowed to it. Default: none, but --size quick fits one to the processor."
     )
     output_dir: Path | None = option("Output folder; default: runs/TASK-SIZE.", metavar="FOLDER")
     json: Path | None = option("Where to write the JSON; default: report.json in the output folder.")
     overwrite: bool = option("Replace runs that were made with other settings, and their checkpoints.", False)
     dry_run: bool = option(
-        "Print the commands, hours, disk space, GPU memory, and problems of the data and flags; run nothing.",
+        "Print the commands, hours, gain, disk space, GPU memory, and what would stop the runs; run nothing.",
         False,
     )
 
@@ -163,10 +164,13 @@ def _check_variant_name(name: str, workers: int) -> None:
     any run trains.
     """
     variant = catalog.get_variant(name)
-    if variant.averaging is None:  # the run chooses both
+    if variant.topology is None or variant.averaging is None:  # the run chooses both
         return
     if variant.topology.isidentifier():
-        check_known_name("variant", variant.topology, {*catalog.VARIANTS, *topology.names(), "auto"})
+        known = {*catalog.VARIANTS, *topology.names()}
+        if variant.topology not in known and name == variant.topology:
+            known.update(import_algorithms_module().names())  # this loads torch, so only for the message
+        check_known_name("variant", variant.topology, known)
     if variant.topology == "allreduce":
         from hf_decentral.sync.codecs.gradients.formats import check_all_reduce_averaging  # imports torch
 

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+import shutil
+from collections.abc import Iterable, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from itertools import product
 from pathlib import Path
@@ -12,11 +13,12 @@ from pathlib import Path
 from rich.console import Console
 
 from hf_decentral.errors import DivergenceError, LaunchError, unknown_name_error
+from hf_decentral.job.config.strategy import AUTO, COMPRESSION
 from hf_decentral.tools.bench.launch import exit_on_signals
-from hf_decentral.tools.experiments import catalog, launchers, report
+from hf_decentral.tools.experiments import catalog, launchers, link_limit, report
 from hf_decentral.tools.experiments.experiment import Experiment, TrainingJob
 from hf_decentral.tools.experiments.first_result import explain_tiny_result
-from hf_decentral.tools.experiments.former_defaults import list_begun_runs
+from hf_decentral.tools.experiments.former_defaults import choose_variant, list_begun_runs
 from hf_decentral.tools.experiments.launchers import LocalLauncher
 from hf_decentral.tools.experiments.locks import lock_folder
 from hf_decentral.tools.experiments.preflight import RunCheck, find_flag_problem
@@ -110,13 +112,18 @@ class ExperimentRunner:
         if not pending:
             self._print(f"# Nothing to submit. Compare: hf-decentral report {self.experiment.output_dir}")
             return
-        with self._print_data_and_cost_notes(pending):
-            if dry_run:
-                self._print("\n".join(map(shlex.join, submission.list_commands(names))))
-            else:
-                self._submit_jobs(submission, pending, names)
         if dry_run:
-            self._print_obstacles(pending)
+            self._print("\n".join(map(shlex.join, submission.list_commands(names))))
+            problems = self._print_estimates(pending)
+            if shutil.which("sbatch") is None:
+                problems.insert(0, "--submit would fail here: this machine has no sbatch.")
+            self._print_obstacles(pending, problems)
+            return
+        problems = self._print_estimates(pending)
+        try:
+            self._submit_jobs(submission, pending, names)
+        finally:
+            self._print_notes(problems)
 
     def _submit_jobs(self, submission: Submission, pending: list[RunFolderState], names: list[str]) -> None:
         for state in pending:
@@ -141,20 +148,24 @@ class ExperimentRunner:
             self._print(f"# The download failed here, so the data's job tries it again. {cause}")
 
     def dry_run(self) -> None:
-        """Print the unfinished runs' commands, cost, and problems of data and flags; write nothing."""
+        """Print the unfinished runs' commands, cost and gain, and what would stop them; write nothing."""
+        from hf_decentral.tools.experiments.estimates import list_gpu_problems  # late, for a fast --help
+
         self._warn_about_edited_scripts()
         with ExitStack() as stack:
             launcher = self._create_launcher(stack)
             platform = self._describe_platform(launcher)
             self._print(f"# {self._describe_setup(platform)}")
             pending = self._list_pending_runs(platform, self._must_estimate_transfer_times(launcher))
-            on_cpus = self.experiment.hosts == 1 and not launcher.gpus
-            stack.enter_context(self._print_data_and_cost_notes(pending, on_cpus))
             if self.experiment.hosts > 1:
                 self._print(self._build_cluster_script(pending))
             else:
                 self._print_local_commands(pending, launcher)
-        self._print_obstacles(pending)
+        on_cpus = self.experiment.hosts == 1 and not launcher.gpus
+        problems = self._print_estimates(pending, on_cpus)
+        if not on_cpus:
+            problems += list_gpu_problems(self.experiment, pending)
+        self._print_obstacles(pending, problems)
 
     def _print_local_commands(self, pending_runs: Sequence[RunFolderState], launcher: LocalLauncher) -> None:
         if launcher.emulated is not None:
@@ -163,40 +174,33 @@ class ExperimentRunner:
             adapted = launcher.adapt_to_variant(state.job.variant)
             self._print(shlex.join(adapted.build_command(self._build_script_command(state))))
 
-    def _print_obstacles(self, pending_runs: Sequence[RunFolderState]) -> None:
-        """End a dry run with what METEOR lacks, and with a flag that the script would refuse."""
-        if self._needs_wordnet(pending_runs):
-            missing = describe_missing_wordnet(pending_runs[0].settings.get("wordnet"))
-            if missing:
-                self._print(f"# {missing}")
-        checks = [self._build_run_check(state) for state in pending_runs]
-        if not checks:
-            return
-        problem = find_flag_problem(self.experiment.script_file, checks)
-        if problem:
-            self._print(f"# {problem}")
-
-    @contextmanager
-    def _print_data_and_cost_notes(
-        self, pending_runs: Sequence[RunFolderState], on_cpus: bool = False
-    ) -> Iterator[None]:
-        """Print the notes on data and cost before the context's output, and a lack of disk space after it."""
+    def _print_obstacles(self, pending_runs: Sequence[RunFolderState], problems: Sequence[str]) -> None:
+        """End a dry run with all that would stop the runs, including the ``problems`` found so far."""
         # These modules are imported late, to keep --help fast.
-        from hf_decentral.tools.experiments.data_notes import list_data_notes
+        from hf_decentral.tools.experiments.data_notes import list_unreachable_downloads
+        from hf_decentral.tools.experiments.data_space import list_unwritable_folders
+
+        if not pending_runs:
+            return
+        if self._needs_wordnet(pending_runs):
+            self._print_notes([describe_missing_wordnet(pending_runs[0].settings.get("wordnet"))])
+        self._print_notes(list_unreachable_downloads(self.experiment, pending_runs))
+        self._print_notes(list_unwritable_folders(path.parent for path in (self.png, self.json) if path))
+        checks = [self._build_run_check(state) for state in pending_runs]
+        self._print_notes([*problems, find_flag_problem(self.experiment.script_file, checks)])
+
+    def _print_estimates(self, pending_runs: Sequence[RunFolderState], on_cpus: bool = False) -> list[str]:
+        """Print what the runs cost and gain, and return the problems of their link, data and disk."""
+        from hf_decentral.tools.experiments.data_notes import list_data_notes  # late, for a fast --help
         from hf_decentral.tools.experiments.data_space import NO_SPACE
         from hf_decentral.tools.experiments.estimates import list_estimates
 
-        estimates = list_estimates(self.experiment, pending_runs, on_cpus)
-        notes = [*list_data_notes(self.experiment), *self._describe_dataset_pinning(pending_runs), *estimates]
-        for note in notes:
-            if not note.startswith(NO_SPACE):
-                self._print(f"# {note}")
-        try:
-            yield
-        finally:
-            for note in estimates:
-                if note.startswith(NO_SPACE):
-                    self._print(f"# {note}")
+        experiment = self.experiment
+        notes = list_estimates(experiment, pending_runs, on_cpus)
+        self._print_notes(note for note in notes if not note.startswith(NO_SPACE))
+        self._print_notes(self._describe_dataset_pinning(pending_runs))
+        limit = link_limit.describe_limit(experiment.link) if experiment.hosts > 1 else []
+        return [*limit, *list_data_notes(experiment), *(note for note in notes if note.startswith(NO_SPACE))]
 
     def _list_unpinned_datasets(self, pending_runs: Sequence[RunFolderState]) -> list[str]:
         """Return the Hub datasets whose commit is still to be fixed for all runs.
@@ -231,6 +235,10 @@ class ExperimentRunner:
 
     def _print(self, text: str) -> None:
         self.console.out(text, highlight=False)
+
+    def _print_notes(self, notes: Iterable[str | None]) -> None:
+        for note in filter(None, notes):
+            self._print(f"# {note}")
 
     def _warn_about_edited_scripts(self, more_advice: dict[str, str] | None = None) -> None:
         """Tell the user of edited copies of bundled files that the runs do not use.
@@ -273,7 +281,7 @@ class ExperimentRunner:
         """Return whether transfer times must be estimated from the bytes sent, because the requested slow
         link cannot be emulated.
         """
-        return self.experiment.link != "none" and launcher.emulated is None
+        return self.experiment.hosts == 1 and self.experiment.link != "none" and launcher.emulated is None
 
     def _describe_platform(self, launcher: LocalLauncher) -> str:
         return self._cluster_description if self.experiment.hosts > 1 else launcher.hardware_description
@@ -310,6 +318,8 @@ class ExperimentRunner:
             if catalog.GOSSIP in self.experiment.variants:
                 averaging = catalog.GOSSIP_WITHOUT_EMULATION["averaging"]
                 self._print(f"# Gossip then cannot measure the link, and takes {averaging}.")
+            for name in sorted({AUTO, COMPRESSION}.intersection(self.experiment.variants)):
+                self._print(f"# The variant {name} then chooses for loopback, and not for {link}.")
             return LocalLauncher(workers)
 
     def _list_jobs(self, estimated_times: bool = False) -> list[TrainingJob]:
@@ -375,6 +385,7 @@ class ExperimentRunner:
             for state in pending_runs
             if self.slurm is not None
             or state.job.variant in self.experiment.variant_flags
+            or state.job.flags.keys() & {"algorithm", "powersgd_rank"}  # not every run can take these
             or (is_offline and (has_user_script or _may_download_from_hub(state)))
         ]
         if prepared:
@@ -439,17 +450,23 @@ class ExperimentRunner:
         if not self.brief:
             return job.folder.name
         optim = str(job.flags.get("optim", "accumadamw"))
-        return get_plain_name(_get_variant_label(job.variant, optim))
+        return get_plain_name(self._get_variant_label(job.variant, optim))
+
+    def _get_variant_label(self, name: str, optim: str) -> str:
+        variant = choose_variant(self.experiment.task, name, self.experiment.output_dir)
+        return variant.label.replace("{optim}", _OPTIMIZER_TITLES.get(optim, optim))
 
     @property
     def _cluster_description(self) -> str:
-        return f"{self.experiment.hosts} hosts"
+        hosts = f"{self.experiment.hosts} hosts"
+        return hosts if self.experiment.link == "none" else f"{hosts} at {self.experiment.link}"
 
     def _build_cluster_script(self, pending_runs: Sequence[RunFolderState]) -> str:
         commands = [self._build_script_command(state) for state in pending_runs]
         folders = [state.job.folder for state in pending_runs]
+        experiment = self.experiment
         return launchers.build_cluster_script(
-            commands, self.experiment.workers, self.experiment.hosts, folders
+            commands, experiment.workers, experiment.hosts, folders, experiment.link
         )
 
     def _write_cluster_script(self) -> None:
@@ -468,6 +485,7 @@ class ExperimentRunner:
                 f"{script}\n# Saved as {path}. Afterwards repeat this command to continue or to report."
             )
             self._print("# To prepare the data before you reserve GPUs, repeat it with --prepare-only.")
+            self._print_notes(link_limit.describe_limit(self.experiment.link))
         else:
             self._report_if_finished(platform, self._describe_setup(platform), estimated_times=False)
 
@@ -509,7 +527,7 @@ class ExperimentRunner:
         groups = []
         for name in variants:
             folders = [job.folder for job in jobs if job.variant == name]
-            label = _get_variant_label(name, read_run(folders[0]).get("optim"))
+            label = self._get_variant_label(name, read_run(folders[0]).get("optim"))
             groups.append((label, folders))
         report.write_experiment_index(
             output,
@@ -530,7 +548,9 @@ class ExperimentRunner:
             self._print(f"JSON: {self.json}")
         contents = "logs" if self._runs_only_measure_speed else "logs and models"
         self._print(f"{contents}: {output}")
-        lines = explain_tiny_result(self.experiment, comparison.methods)
+        from hf_decentral.tools.experiments.estimates import describe_trial  # late, to keep --help fast
+
+        lines = [*explain_tiny_result(self.experiment, comparison.methods), *describe_trial(self.experiment)]
         if lines:
             self._print("\n".join(("", *lines)))
 
@@ -538,10 +558,6 @@ class ExperimentRunner:
 def _has_ended(run: RunFolderState) -> bool:
     """Return whether a run with the job's settings has finished or diverged."""
     return bool(run.divergence) or (run.finished and not run.list_changed_settings())
-
-
-def _get_variant_label(variant: str, optim: str) -> str:
-    return catalog.get_variant(variant).label.replace("{optim}", _OPTIMIZER_TITLES.get(optim, optim))
 
 
 def _may_download_from_hub(run_state: RunFolderState) -> bool:

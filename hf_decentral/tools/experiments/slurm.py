@@ -74,7 +74,8 @@ class SlurmTrainer:
         if self.experiment.hosts == 1:
             return local.build_command(script, NODE_LAUNCHER)
         machines = self.job.build_machine_flags(self.experiment.hosts)
-        return [*launchers.build_cluster_launcher(self.experiment.workers), *machines, *script]
+        launcher = launchers.build_cluster_launcher(self.experiment.workers, self.experiment.link)
+        return [*launcher, *machines, *script]
 
 
 @dataclass(frozen=True)

@@ -43,7 +43,7 @@ _INTERVALS = {
     "logging_steps eval_steps eval_delay save_steps save_total_limit average_last",
     ABOVE_ZERO: "adam_epsilon embedding_scale",
     AT_LEAST_ONE: "max_tokens max_samples max_eval_samples max_predict_samples eval_accumulation_steps "
-    "torch_empty_cache_steps",
+    "torch_empty_cache_steps powersgd_rank",
     BELOW_ONE: "adam_beta1 adam_beta2 label_smoothing_factor dropout inner_dropout",
     SEED: "seed data_seed",
     TIMEOUT: "ddp_timeout comm_timeout join_timeout",
@@ -81,6 +81,7 @@ class TranslationFlags(DecentralizedSeq2SeqTrainingArguments):
     time_only: bool = option("Only time --max_steps steps: no validation, checkpoints or scores.", False)
     one_core: bool = option("Without GPUs, keep each worker on one core, for a fair comparison.", False)
     fused: bool = option("Under All-Reduce, use the fused kernel of adam or adamw.", True)
+    powersgd_rank: int | None = option("Under All-Reduce, use torch's PowerSGD hook with this rank.")
     dataset_revision: str | None = option(
         "Commit, branch or tag on the Hub; default: the latest, which the run then keeps."
     )
@@ -147,7 +148,9 @@ def check_settings(settings: Any) -> None:
                 "it scores --model, and would overwrite that run's results",
                 "give the run's folder as --model, and a new --output_dir",
             )
-    if resolve_training_settings(settings).lighthouse:
+    resolved = resolve_training_settings(settings)
+    script_process.check_powersgd(settings.powersgd_rank, resolved, settings.fp16)
+    if resolved.lighthouse:
         raise make_unsupported_error(
             "finetune_translation.py", "its batches by tokens are planned for fixed workers"
         )

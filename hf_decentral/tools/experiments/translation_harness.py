@@ -170,6 +170,8 @@ def tune_all_reduce(trainer: BaseTranslationTrainer) -> None:
     shares_batches = plugin.settings.same_batch or plugin.settings.balance != "equal"
     trainer.uses_torch_reducer = not (may_skip_layers or shares_batches or is_quantized(plugin.averaging))
     tune_ddp(trainer.accelerator, bool(find_unused), bool(args.ddp_broadcast_buffers))
+    if args.powersgd_rank:
+        script_process.use_powersgd(plugin, args.powersgd_rank)
     if args.fused and args.optim in ("adam", "adamw") and not args.optim_args:
         args.optim_args = "fused=True"
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from hf_decentral.plugin.meter import ThroughputMeter
-from hf_decentral.tools.experiments import identity, tables
+from hf_decentral.tools.experiments import identity, script_process, tables
 from hf_decentral.tools.experiments.translation_data import find_scored_split
 from hf_decentral.tools.experiments.translation_scores import SCORES
 from hf_decentral.tools.experiments.translation_trainer import BaseTranslationTrainer
@@ -30,7 +30,7 @@ def summarize_training(
     return {
         "task": "translation",
         "topology": plugin.topology,
-        "averaging": plugin.averaging,
+        "averaging": script_process.describe_averaging(plugin, args.powersgd_rank),
         "optim": str(getattr(args.optim, "value", args.optim)),
         "workers": plugin.workers,
         "device": plugin.handler.state.devices,

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 from pathlib import Path
 
 import pytest
@@ -31,6 +32,7 @@ NOTE = "will get an emulated link"
 def test_only_a_local_quick_comparison_without_a_given_link_gets_one(flags, is_fitted):
     output = reproduce(f"{flags} --dry-run")
     assert (NOTE in output) == is_fitted
+    output = re.sub(".*is not in the cache.*", "", output)  # the model, since the tests are offline
     assert "would fail" not in output and "on the Hub" not in output and "far too small" not in output
     assert not (is_fitted and "no slow network" in output)
     assert not os.listdir()

@@ -219,6 +219,7 @@ def test_tokens_of_an_earlier_release_gain_their_record_and_are_not_made_again(c
 def test_a_dry_run_says_what_may_be_deleted_and_then_counts_only_the_tokens(commits, monkeypatch):
     monkeypatch.setattr("hf_decentral.tools.experiments.data_space._TEXT_BYTES", {NAME: 39.8e9})
     command = f"gpt2 --size paper --data {NAME} --dry-run -- --tokenizer bpe:300 --cache_dir cache"
+    assert "would fail" not in reproduce(command)  # the Hub has it
     deletion = re.search("To free 63.7 GB, delete '(.*)' and '(.*)'", reproduce(command))
     read_tokens(validation_fraction=0.0005, paper_protocol=True)
     assert deletion[0] in reproduce(command)
