@@ -23,7 +23,7 @@ WIRE_DTYPES = {
     default_hooks.fp16_compress_hook: torch.float16,
     default_hooks.bf16_compress_hook: torch.bfloat16,
 }
-_NAMES = {
+_NAMES: dict[Any, str] = {
     default_hooks.fp16_compress_hook: "fp16",
     default_hooks.bf16_compress_hook: "bf16",
     powerSGD_hook.powerSGD_hook: "PowerSGD",

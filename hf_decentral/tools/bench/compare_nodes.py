@@ -27,7 +27,7 @@ from hf_decentral.tools.bench.compare_methods import ONE_MACHINE, ComparedMethod
 from hf_decentral.tools.bench.cores import list_cores
 from hf_decentral.tools.bench.gpu_nodes import Nodes, choose_gpu
 from hf_decentral.tools.bench.harmless import remove_empty_folders, remove_new_files
-from hf_decentral.tools.bench.launch import describe_exit, exit_if_signalled, reserve_port
+from hf_decentral.tools.bench.launch import describe_exit, reserve_port
 from hf_decentral.tools.bench.namespaces import NamespaceHosts
 
 POLL_SECONDS = 0.5
@@ -79,7 +79,6 @@ class LocalTrial:
 
     def poll(self) -> str | None:
         """Return why the trial has failed, an empty string once it has ended, and None until then."""
-        exit_if_signalled()
         codes = self._nodes.poll()
         self.read()
         last_lines = [own[-1] for _, own in sorted(self.records.items()) if own]

@@ -6,14 +6,12 @@ import os
 import platform
 import shutil
 import socket
-import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack
 from importlib import metadata
 from pathlib import Path
-from tempfile import TemporaryFile
+from tempfile import TemporaryDirectory
 from typing import Any, Literal, NamedTuple
 
 import psutil
@@ -21,7 +19,7 @@ from packaging.version import Version
 
 from hf_decentral import __version__
 from hf_decentral.errors import DecentralizedError, LaunchError
-from hf_decentral.tools.bench.launch import reserve_port
+from hf_decentral.tools.bench.launch import Processes, reserve_port
 from hf_decentral.utils.gpus import check_gpus_are_usable
 
 Status = Literal["ok", "warn", "fail"]
@@ -305,25 +303,20 @@ def _run_accuracy_check_workers(
     command = [sys.executable, "-m", "hf_decentral.tools.bench.verify"]
     if compile_kernels:
         command.append("--compile")
-    with ExitStack() as stack:
-        logs = [stack.enter_context(TemporaryFile("w+", errors="replace")) for _ in range(num_processes)]
-        workers = []
-        for rank, log in enumerate(logs):
-            worker_variables = shared | dict.fromkeys(("RANK", "LOCAL_RANK"), str(rank))
-            workers.append(
-                stack.enter_context(subprocess.Popen(command, env=worker_variables, stdout=log, stderr=log))
-            )
-            stack.callback(workers[-1].kill)
-        until = time.monotonic() + _EXCHANGE_TIMEOUT
-        while None in (codes := [worker.poll() for worker in workers]) and not any(codes):
-            if time.monotonic() > until:
+    environments = [
+        shared | dict.fromkeys(("RANK", "LOCAL_RANK"), str(rank)) for rank in range(num_processes)
+    ]
+    with TemporaryDirectory() as folder:
+        logs = [Path(folder, f"{rank}.log") for rank in range(num_processes)]
+        with Processes([command] * num_processes, environments, logs) as workers:
+            try:
+                failed = workers.wait_for_failure(_EXCHANGE_TIMEOUT)
+            except TimeoutError:
                 return False, f"no answer within {_EXCHANGE_TIMEOUT} s"
-            time.sleep(0.05)
-        log = logs[next((rank for rank, code in enumerate(codes) if code), 0)]
-        log.seek(0)
-        lines = log.read().strip().splitlines() or [f"the processes ended with {codes}"]
+            lines = logs[failed or 0].read_text("utf-8", "replace").strip().splitlines()
+            lines = lines or [f"the processes ended with {workers.poll()}"]
     # Warnings may follow the report or the exception.
-    return not any(codes), next((line for line in reversed(lines) if "error" in line.lower()), lines[-1])
+    return failed is None, next((line for line in reversed(lines) if "error" in line.lower()), lines[-1])
 
 
 def check_accumadam(environment: Mapping[str, str], compile_kernels: bool = False) -> Iterator[CheckResult]:

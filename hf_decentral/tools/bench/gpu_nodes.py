@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 import psutil
 
 from hf_decentral.tools.bench.cores import list_cores
-from hf_decentral.tools.bench.launch import start_worker
+from hf_decentral.tools.bench.launch import Processes
 
 RUN_MARK = "Starting the run "  # in a worker's log
 _USER_SETTINGS = ("DECENTRAL_", "HF_DECENTRAL_", "ACCELERATE_")
@@ -78,8 +78,8 @@ def make_node_environment(node: int) -> dict[str, str]:
     }
 
 
-class Nodes:
-    """One running command for each node. Leaving the ``with`` block kills them and their children.
+class Nodes(Processes):
+    """One running command for each node, whose failure or hang is explained by its log and its stacks.
 
     Args:
         folder: gets each node's log ``NAME.NODE.log``, and is the default ``working_folder``.
@@ -94,37 +94,7 @@ class Nodes:
         working_folder: Path | None = None,
     ) -> None:
         self.logs = [folder / f"{name}.{node}.log" for node in range(len(commands))]
-        # Both streams go to the log, since NCCL warns on stdout.
-        in_folder = ["sh", "-c", 'cd "$0" && exec "$@" >&2', str(working_folder or folder)]
-        self._processes = [
-            start_worker([*in_folder, *command], environment, log, show_output=False)
-            for command, environment, log in zip(commands, environments, self.logs, strict=True)
-        ]
-
-    def __enter__(self) -> Nodes:
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        for member in self._list_running():
-            with suppress(psutil.NoSuchProcess):
-                member.kill()
-        for process in self._processes:
-            with suppress(subprocess.TimeoutExpired):  # a process that is stuck in the driver never ends
-                process.wait(5)
-
-    def poll(self) -> list[int | None]:
-        """Return the nodes' exit codes; None for one that still runs."""
-        return [process.poll() for process in self._processes]
-
-    def _list_running(self) -> list[psutil.Process]:
-        """Return the nodes' processes, children first. torchrun's workers leave its process group."""
-        running = []
-        for process in self._processes:
-            if process.poll() is None:
-                with suppress(psutil.NoSuchProcess):
-                    parent = psutil.Process(process.pid)
-                    running += [*reversed(parent.children(recursive=True)), parent]
-        return running
+        super().__init__(commands, environments, self.logs, working_folder or folder)
 
     def wait(
         self, seconds: float, files: Sequence[Path] = (), outlasts_failure: bool = False

@@ -1,9 +1,10 @@
-"""Start and stop one process per worker, with torchrun's variables, on emulated hosts or loopback."""
+"""Start, watch and end the processes of a run, for every command that measures or reproduces one."""
 
 from __future__ import annotations
 
 import ctypes
 import json
+import math
 import os
 import signal
 import socket
@@ -12,9 +13,11 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
+
+import psutil
 
 from hf_decentral.errors import LaunchError
 from hf_decentral.tools.bench.namespaces import NamespaceHosts
@@ -63,6 +66,97 @@ Hosts = NamespaceHosts | LoopbackHosts
 """The kinds of hosts on which workers can be started."""
 
 
+class Processes:
+    """Commands that run side by side. Leaving the ``with`` block ends them and their children.
+
+    Each has a session of its own, so that Ctrl-C reaches only this process, which then ends them.
+
+    Args:
+        logs: each command's output is appended to its file, or goes to this terminal if that is None.
+        may_save: whether they get SIGTERM and the time to save before they are killed.
+    """
+
+    def __init__(
+        self,
+        commands: Sequence[Sequence[str]],
+        environments: Sequence[Mapping[str, str]],
+        logs: Sequence[Path | None],
+        working_folder: Path | None = None,
+        may_save: bool = False,
+    ) -> None:
+        self._may_save = may_save
+        self._processes: list[subprocess.Popen[bytes]] = []
+        with ExitStack() as on_error, ExitStack() as files:
+            on_error.push(self)
+            for command, environment, log in zip(commands, environments, logs, strict=True):
+                output = files.enter_context(log.open("ab")) if log else None
+                process = subprocess.Popen(
+                    command,
+                    cwd=working_folder,
+                    env=environment,
+                    stdin=subprocess.DEVNULL,
+                    stdout=output,
+                    stderr=output,
+                    start_new_session=True,
+                    preexec_fn=_make_kill_on_parent_exit_hook(),
+                )
+                self._processes.append(process)
+            on_error.pop_all()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        try:
+            if self._may_save:
+                self._terminate()
+        finally:
+            for member in self._list_running():
+                with suppress(psutil.NoSuchProcess):
+                    member.kill()
+            for process in self._processes:
+                with suppress(subprocess.TimeoutExpired):  # a process that is stuck in the driver never ends
+                    process.wait(5)
+
+    def poll(self) -> list[int | None]:
+        """Return the exit codes; None for a command that still runs."""
+        exit_if_signalled()
+        return [process.poll() for process in self._processes]
+
+    def wait_for_failure(self, seconds: float = math.inf) -> int | None:
+        """Return the number of the first command that fails, or None once all have succeeded.
+
+        Raises:
+            TimeoutError: neither has happened in so many seconds.
+        """
+        until = time.monotonic() + seconds
+        while None in (codes := self.poll()) and not any(codes):
+            if time.monotonic() > until:
+                raise TimeoutError
+            time.sleep(_POLL_SECONDS)
+        return next((number for number, code in enumerate(codes) if code), None)
+
+    def _terminate(self) -> None:
+        running = [process for process in self._processes if process.poll() is None]
+        for process in running:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGTERM)
+        until = time.monotonic() + _GRACE_SECONDS + max(0, get_shutdown_timeout() - SHUTDOWN_SECONDS)
+        with suppress(subprocess.TimeoutExpired, KeyboardInterrupt):  # a second Ctrl-C ends the wait
+            for process in running:
+                process.wait(max(0.0, until - time.monotonic()))
+
+    def _list_running(self) -> list[psutil.Process]:
+        """Return the commands' processes, children first. torchrun's workers leave its process group."""
+        running = []
+        for process in self._processes:
+            if process.poll() is None:
+                with suppress(psutil.NoSuchProcess):
+                    parent = psutil.Process(process.pid)
+                    running += [*reversed(parent.children(recursive=True)), parent]
+        return running
+
+
 def rerun_command_on_workers(settings: WorkloadSettings, argv: Sequence[str]) -> dict[str, Any]:
     """Run ``hf-decentral`` with the arguments ``argv`` on every worker, and return worker 0's result."""
     hosts, workers_per_host = settings.workers
@@ -102,27 +196,25 @@ def run_workers(
             **_make_common_worker_environment(hosts, len(logs), workers_per_host),
             **(extra or {}),
         }
-        workers: list[subprocess.Popen[bytes]] = []
-        try:
-            for rank, log in enumerate(logs):
-                host, local = divmod(rank, workers_per_host)
-                own = {"RANK": rank, "LOCAL_RANK": local, "GROUP_RANK": host, "NODE_RANK": host}
-                environment = {**shared, **{name: str(value) for name, value in own.items()}}
-                if isinstance(hosts, NamespaceHosts):
-                    environment |= hosts.get_nccl_variables(host)
-                workers.append(
-                    start_worker(hosts.wrap_command(host, command), environment, log, show_output=rank == 0)
-                )
-            failed = _wait_for_workers(workers)
-        finally:
-            terminate_workers(workers)
+        commands = []
+        environments = []
+        for rank in range(len(logs)):
+            host, local = divmod(rank, workers_per_host)
+            own = {"RANK": rank, "LOCAL_RANK": local, "GROUP_RANK": host, "NODE_RANK": host}
+            environment = {**shared, **{name: str(value) for name, value in own.items()}}
+            if isinstance(hosts, NamespaceHosts):
+                environment |= hosts.get_nccl_variables(host)
+            commands.append(hosts.wrap_command(host, command))
+            environments.append(environment)
+        with Processes(commands, environments, [None, *logs[1:]], may_save=True) as workers:
+            failed = workers.wait_for_failure()
         if failed is None:
             return
         if failed:  # worker 0 wrote to this terminal already
             lines = logs[failed].read_text(encoding="utf-8", errors="replace").splitlines()
             sys.stderr.write("\n".join(lines[-_LAST_LINES:]) + "\n")
         raise LaunchError(
-            f"worker {failed} {describe_exit(workers[failed].returncode)}",
+            f"worker {failed} {describe_exit(workers.poll()[failed] or 0)}",
             "expected exit code 0; this worker's output is above, and the others were stopped",
             "fix the error above, or run `hf-decentral doctor` to check this machine",
         )
@@ -131,21 +223,6 @@ def run_workers(
 def describe_exit(code: int) -> str:
     """Return a phrase for a process's return code, which is negative after a signal."""
     return f"was ended by signal {-code}" if code < 0 else f"ended with exit code {code}"
-
-
-def terminate_workers(workers: Sequence[subprocess.Popen[bytes]]) -> None:
-    """Stop the running workers and their children: SIGTERM first, then SIGKILL after a grace period."""
-    running = [worker for worker in workers if worker.poll() is None]
-    for worker in running:
-        signal_process_group(worker, signal.SIGTERM)
-    until = time.monotonic() + _GRACE_SECONDS + max(0, get_shutdown_timeout() - SHUTDOWN_SECONDS)
-    for worker in running:
-        try:
-            worker.wait(max(0.0, until - time.monotonic()))
-        except (subprocess.TimeoutExpired, KeyboardInterrupt):
-            until = 0.0  # a second Ctrl-C: no more grace
-            signal_process_group(worker, signal.SIGKILL)
-            worker.wait()
 
 
 _received_signals: list[int] = []  # signals that asked this process to end
@@ -193,47 +270,9 @@ def _make_common_worker_environment(hosts: Hosts, workers: int, workers_per_host
     }
 
 
-def start_worker(
-    command: Sequence[str], environment: Mapping[str, str], log_path: Path, show_output: bool
-) -> subprocess.Popen[bytes]:
-    """Start a worker process in its own session.
-
-    Ctrl-C then reaches only the parent process, which stops the workers itself.
-    """
-    with log_path.open("wb") as stream:
-        return subprocess.Popen(
-            command,
-            env=environment,
-            stdin=subprocess.DEVNULL,
-            stdout=None if show_output else subprocess.DEVNULL,
-            stderr=None if show_output else stream,
-            start_new_session=True,
-            preexec_fn=_make_kill_on_parent_exit_hook(),
-        )
-
-
 def _make_kill_on_parent_exit_hook() -> Callable[[], None] | None:
     """Return a ``preexec_fn`` that has Linux kill the worker when this process dies; None elsewhere."""
     if not sys.platform.startswith("linux"):
         return None
     libc = ctypes.CDLL(None)  # loaded here: between fork and exec little is allowed
     return lambda: libc.prctl(_PR_SET_PDEATHSIG, int(signal.SIGKILL))
-
-
-def _wait_for_workers(workers: Sequence[subprocess.Popen[bytes]]) -> int | None:
-    """Wait until all workers succeed or one fails; return the failed one's rank, or None."""
-    while True:
-        exit_if_signalled()
-        codes = [worker.poll() for worker in workers]
-        failed = next((rank for rank, code in enumerate(codes) if code), None)
-        if failed is not None or all(code == 0 for code in codes):
-            return failed
-        time.sleep(_POLL_SECONDS)
-
-
-def signal_process_group(worker: subprocess.Popen[bytes], signum: int) -> None:
-    """Send a signal to a worker and its children, unless they have ended."""
-    try:
-        os.killpg(worker.pid, signum)
-    except ProcessLookupError:
-        worker.poll()

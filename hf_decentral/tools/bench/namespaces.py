@@ -177,9 +177,7 @@ class NamespaceHosts:
             ("ip", "addr", "add", f"{self.get_ip_address(host)}/24", "dev", DEVICE),
             ("ip", "link", "set", DEVICE, "up"),
             ("ip", "link", "set", "lo", "up"),
-            _make_rate_limit_command(
-                DEVICE, self.uploads[host] if self.uploads else rate, self.queue_seconds
-            ),
+            make_rate_limit_command(DEVICE, self.uploads[host] if self.uploads else rate, self.queue_seconds),
         ):
             _run_command(*self.wrap_command(host, words))
         self._use_cubic(host)
@@ -187,7 +185,7 @@ class NamespaceHosts:
             delay = ("netem", "delay", f"{self.latency * 1e6:.0f}us", "limit", _NETEM_QUEUE_FRAMES)
             _run_command("tc", "qdisc", "replace", "dev", port, "root", "handle", "1:", *delay)
         self._run_in_bridge_namespace(
-            *_make_rate_limit_command(
+            *make_rate_limit_command(
                 port, rate, self.queue_seconds, ("parent", "1:1") if netem else ("root",)
             )
         )
@@ -303,7 +301,7 @@ def read_host_sent_bytes() -> int:
 
 def set_host_upload(rate: str) -> None:
     """Limit what this process's emulated host sends from now on, to a bandwidth such as ``"10gbit"``."""
-    _run_command(*_make_rate_limit_command(DEVICE, rate, QUEUE_SECONDS))
+    _run_command(*make_rate_limit_command(DEVICE, rate, QUEUE_SECONDS))
 
 
 def _parse_sent_bytes(statistics: str) -> int:
@@ -350,7 +348,7 @@ def _has_netem(device: str) -> bool:
     return True
 
 
-def _make_rate_limit_command(
+def make_rate_limit_command(
     device: str, rate: str, queue_seconds: float, parent: Sequence[str] = ("root",)
 ) -> tuple[str, ...]:
     """Return the ``tc`` command that limits a network device to ``rate`` with a token bucket.

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import shlex
-import subprocess
 import sys
 from collections.abc import Sequence
 from contextlib import ExitStack
@@ -203,16 +202,11 @@ def run_preflight(script: str, runs: Sequence[RunCheck], log: Path) -> None:
 
 def _run_with_log_file(command: Sequence[str], log: Path, subject: str = "") -> None:
     """Run a command and append its output to a log; raise LaunchError if it fails."""
-    with log.open("ab") as stream:
-        start = stream.tell()
-        # In a session of its own, so that Ctrl-C reaches only this process, which then stops the launcher.
-        process = subprocess.Popen(
-            command, stdin=subprocess.DEVNULL, stdout=stream, stderr=stream, start_new_session=True
-        )
-        try:
-            code = process.wait()
-        finally:
-            launch.terminate_workers([process])
+    log.touch()
+    start = log.stat().st_size
+    with launch.Processes([command], [os.environ], [log], may_save=True) as running:
+        running.wait_for_failure()
+        (code,) = running.poll()
     if code:
         raise _make_failed_run_error(f"exit code {code}", log, start, subject)
 

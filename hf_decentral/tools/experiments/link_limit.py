@@ -24,7 +24,7 @@ from pathlib import Path
 from hf_decentral.errors import LaunchError, exit_without_traceback
 from hf_decentral.job.planner.units import format_rate, parse_bit_rate
 from hf_decentral.launch.slurm import node
-from hf_decentral.tools.bench.namespaces import QUEUE_SECONDS, _make_rate_limit_command
+from hf_decentral.tools.bench.namespaces import QUEUE_SECONDS, make_rate_limit_command
 from hf_decentral.utils.network import configure_socket_ifname, make_socket_ifname_vars
 
 MODULE = "hf_decentral.tools.experiments.link_limit"
@@ -65,7 +65,7 @@ def _may_limit_link() -> bool:
 def _build_tc_commands(device: str, link: str, tc: str = "tc") -> tuple[str, str]:
     """Return the commands that add and remove the limit."""
     root = ("root", "handle", _HANDLE)
-    _, _, _, *limit = _make_rate_limit_command(device, link, QUEUE_SECONDS, root)
+    _, _, _, *limit = make_rate_limit_command(device, link, QUEUE_SECONDS, root)
     # Unlike `replace`, `add` fails if somebody has set a discipline meanwhile.
     return shlex.join([tc, "qdisc", "add", *limit]), shlex.join([tc, "qdisc", "del", "dev", device, *root])
 

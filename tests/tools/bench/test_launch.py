@@ -85,18 +85,15 @@ def test_a_killed_worker_is_reported_with_its_signal():
         launch.run_workers(launch.LoopbackHosts(3), 1, [sys.executable, "-c", kill])
 
 
-def test_a_worker_that_ignores_sigterm_is_killed(monkeypatch: pytest.MonkeyPatch):
+def test_a_worker_that_ignores_sigterm_is_killed(monkeypatch: pytest.MonkeyPatch, tmp_path: Path):
     monkeypatch.setattr(launch, "_GRACE_SECONDS", 0.2)
     deaf = (
         "import signal, sys; signal.signal(signal.SIGTERM, signal.SIG_IGN); print(flush=True); signal.pause()"
     )
-    with subprocess.Popen(
-        [sys.executable, "-c", deaf], stdout=subprocess.PIPE, start_new_session=True
-    ) as worker:
-        assert worker.stdout is not None
-        worker.stdout.readline()
-        launch.terminate_workers([worker])
-        assert worker.returncode == -signal.SIGKILL
+    log = tmp_path / "log"
+    with launch.Processes([[sys.executable, "-c", deaf]], [os.environ], [log], may_save=True) as workers:
+        until(log.read_bytes)
+    assert workers.poll() == [-signal.SIGKILL]
 
 
 @shaped

@@ -92,7 +92,7 @@ def test_a_failed_setup_is_cleaned_up(monkeypatch: pytest.MonkeyPatch):
     def refuse(device: str, *_: object) -> tuple[str, ...]:
         return ("tc", "qdisc", "add", "dev", device, "root", "nonsense")
 
-    monkeypatch.setattr(namespaces, "_make_rate_limit_command", refuse)
+    monkeypatch.setattr(namespaces, "make_rate_limit_command", refuse)
     with pytest.raises(LaunchError, match="nonsense"), NamespaceHosts(["1gbit"] * 2):
         pass
     assert not left_by(os.getpid())
