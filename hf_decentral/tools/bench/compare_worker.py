@@ -182,10 +182,13 @@ class StepRecorder:
         if not self._method.settings:
             return ""
         from hf_decentral.plugin.plugin import _PLUGIN
+        from hf_decentral.sync.gossip.averaging import is_stream
 
         plugin = getattr(self._accelerator, _PLUGIN, None)
         choice = plugin and plugin.handler.state.choice
-        return str(choice.averaging) if choice else ""
+        if not choice:
+            return ""
+        return "streamed gossip" if is_stream(choice.averaging) else str(choice.averaging)
 
 
 def _count_sent_bytes() -> dict[str, int]:
