@@ -17,6 +17,8 @@ from hf_decentral.job.planner.measured import (
     write_cluster_file,
 )
 from hf_decentral.launch.remote.launch_folder import Launch, LaunchFolder
+from hf_decentral.migrations.tensors import restore_local_weights, split_buffer_residual
+from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
 from hf_decentral.sync.transport.memory import InMemoryTransport
 from hf_decentral.tools.experiments.kept_flags import choose_stream_validation_tokens
 from hf_decentral.tools.experiments.records import read_record, write_record
@@ -123,3 +125,20 @@ def test_a_number_that_was_recorded_as_text_equals_the_number(tmp_path):
     today = {"lr": 6e-4, "allreduce": {"lr": 1e-3, "optim": "adamw"}, "model": "run-1e3", "seed": 0}
     assert read_record(tmp_path) == {name: str(value) for name, value in today.items()}
     assert migrations.format_setting("6e-4") == "0.0006"  # as a flag gives it
+
+
+def test_the_residual_of_a_whole_fsdp_buffer_is_divided_among_its_parameters():
+    residuals = {"block:8": torch.arange(8.0), "other:8": torch.ones(8)}
+    split_buffer_residual(residuals, "block", {"block.weight": (2, 3), "block.bias": (2,)})
+    assert {name: values.tolist() for name, values in residuals.items()} == {
+        "block.weight": [0, 1, 2, 3, 4, 5],
+        "block.bias": [6, 7],
+        "other:8": [1] * 8,
+    }
+
+
+def test_local_weights_replace_only_those_of_the_model_file():
+    loaded, edited = torch.zeros(3), torch.ones(3)
+    local = (compute_tensor_checksum(loaded), torch.full((3,), 7.0))
+    restore_local_weights({"local": dict.fromkeys(range(3), local)}, [loaded, edited])
+    assert loaded.tolist() == [7, 7, 7] and edited.tolist() == [1, 1, 1]

@@ -10,10 +10,11 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from hf_decentral.job.checkpoint.deduplication import restore_shared_model
+from hf_decentral.job.checkpoint.deduplication import list_stream_states
 from hf_decentral.job.checkpoint.position import read_position
 from hf_decentral.job.checkpoint.shards import read_state
 from hf_decentral.job.checkpoint.user_files import list_received_files
+from hf_decentral.migrations.tensors import restore_shared_model
 from hf_decentral.sync.gossip.norms import RecentSteps
 from tests.compat.floor import end_streams_as, use_floor_of
 from tests.fixtures import write_packed
@@ -74,10 +75,11 @@ def test_auto_resumes_at_the_saved_call_and_step_and_ends_at_the_released_weight
 def test_a_shared_model_is_found_in_a_renamed_model_file_and_missed_without_one(tmp_path):
     shutil.unpack_archive(Path(__file__).parents[1] / "fixtures/released_0.8.0/nodes_stream.zip", tmp_path)
     saved = tmp_path / "out/checkpoint-7"
+    worker = saved / "decentral_worker_0.pt"
     renamed = (saved / "model.safetensors").rename(saved / "model-00001-of-00001.safetensors")
-    assert restore_shared_model(read_state(saved / "decentral_worker_0.pt"), saved, [])
+    assert restore_shared_model(list_stream_states(read_state(worker)), saved, [])
     renamed.unlink()
-    assert not restore_shared_model(read_state(saved / "decentral_worker_0.pt"), saved, [])
+    assert not restore_shared_model(list_stream_states(read_state(worker)), saved, [])
 
 
 def test_a_stream_that_sent_to_all_four_machines_resumes_with_owners(tmp_path):

@@ -24,6 +24,7 @@ ROOMS = (
     "sync.chooser",
     "sync.transport",
     "sync.replicas",
+    "migrations.tensors",
     "sync.gossip.averaging",
     "sync.gossip",
     "sync.allreduce.reducer",

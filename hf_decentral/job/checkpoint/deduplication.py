@@ -2,21 +2,17 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
-from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
 import torch
-from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 from torch.utils._pytree import tree_map_only
 
-from hf_decentral.job.checkpoint.edits import OPTIMIZER_FILES, list_safetensors_weights
+from hf_decentral.job.checkpoint.edits import OPTIMIZER_FILES
 from hf_decentral.job.checkpoint.folder import COMMON
 from hf_decentral.job.checkpoint.shards import (
     compute_moments_checksum,
-    locate_referenced_file,
     make_reference,
     make_stock_reference,
     read_stock_moments,
@@ -25,13 +21,9 @@ from hf_decentral.job.checkpoint.shards import (
 from hf_decentral.job.checkpoint.snapshot import State
 from hf_decentral.sync.gossip.registry import STATE_KEY
 from hf_decentral.sync.handlers.base import SyncHandler
-from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
-from hf_decentral.sync.replicas.parameters import find_nonzero_rows, is_dtensor, to_local
+from hf_decentral.sync.replicas.parameters import find_nonzero_rows, is_dtensor
 from hf_decentral.sync.transport.layout import ShardLayout
-from hf_decentral.utils.shard_reads import read_local_state
 
-# In a stream's state: for each value that it leaves out, a reference, or the checksum of a sharded weight.
-_IN_MODEL_FILE = "in_model_file"
 _BLOCK = 64  # elements of a residual that are left out together
 
 
@@ -90,56 +82,6 @@ def drop_stock_moments(state: State, folder: Path) -> None:
         reference = make_stock_reference(OPTIMIZER_FILES[0], compute_moments_checksum(optimizer["state"]))
         if read_stock_moments(reference, folder, mmap=True):
             optimizer["state"] = reference
-
-
-# ---- streamed gossip's shared model, which up to 0.8.0 was also the model file ----
-
-
-def _index_weights(model: nn.Module) -> dict[int, Tensor]:
-    """Return this process's shards of a model's trained weights, by their checksums."""
-    params = (p for p in read_local_state(model, keep_vars=True).values() if isinstance(p, nn.Parameter))
-    return {compute_tensor_checksum(p): to_local(p).detach() for p in params if p.requires_grad}
-
-
-def restore_shared_model(state: State, folder: Path, models: list[nn.Module]) -> bool:
-    """Put back the shared model once the model file is loaded; return False if that file has changed."""
-    index_loaded = cache(lambda: {key: x for model in models for key, x in _index_weights(model).items()})
-    index_loaded_rows = cache(partial(_index_rows, models))
-
-    def find(source: State | int, shape: torch.Size) -> Tensor | None:
-        if isinstance(source, int):
-            return index_loaded().get(source)
-        rows = _read_rows(source, folder)
-        if rows is None:  # the models may have got the same weights from a file of another format
-            rows = index_loaded_rows(*source["rows"], shape).get(source["checksum"])
-        return rows
-
-    for stream in list_stream_states(state):
-        values = stream["values"]
-        for k, source in stream.pop(_IN_MODEL_FILE, {}).items():
-            found = find(source, values[k].shape)
-            if found is None:
-                return False
-            values[k] = found.to("cpu", copy=True).reshape(values[k].shape)
-    return True
-
-
-def _index_rows(models: list[nn.Module], start: int, stop: int, shape: torch.Size) -> dict[int, Tensor]:
-    """Return a range of rows of each unsharded parameter in which it has this shape, by their checksums."""
-    params = (p for model in models for p in model.parameters() if type(p) is nn.Parameter and p.dim())
-    candidates = (p.detach()[start:stop] for p in params)
-    return {compute_tensor_checksum(rows): rows for rows in candidates if rows.shape == shape}
-
-
-def _read_rows(source: State, folder: Path) -> Tensor | None:
-    """Return the rows that a reference stands for; None if no model file has them any more."""
-    # A script may have saved the same weights again, in other shards.
-    for path in dict.fromkeys([locate_referenced_file(source, folder), *list_safetensors_weights(folder)]):
-        with suppress(OSError, SafetensorError, IndexError), safe_open(path, "pt") as file:
-            rows: Tensor = file.get_slice(source["tensor"])[slice(*source["rows"])]
-            if compute_tensor_checksum(rows) == source["checksum"]:
-                return rows
-    return None
 
 
 # ---- residuals, which under DDP are zero outside a GPU's share of its node's ----

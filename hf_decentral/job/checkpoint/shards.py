@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_any, tree_map, tree_map_only
 
 from hf_decentral.job.checkpoint import flat_shards
-from hf_decentral.migrations import replace_pickled_dtensors
+from hf_decentral.migrations.tensors import replace_pickled_dtensors
 from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
 from hf_decentral.sync.replicas.parameters import is_dtensor, to_local
 from hf_decentral.utils.shard_reads import read_local_state
@@ -68,14 +68,11 @@ def make_reference(file_name: str, index: int) -> dict[str, Any]:
 
 
 def make_stock_reference(file_name: str, checksum: int) -> dict[str, Any]:
-    """Return what stands for the moments in ``optimizer.pt``.
-
-    It has no ``"index"``, so release 0.6.0 refuses the checkpoint instead of resuming without the values.
-    """
+    """Return what stands for the moments in ``optimizer.pt``."""
     return {_REFERENCE: file_name, "checksum": checksum}
 
 
-def locate_referenced_file(reference: dict[str, Any], folder: Path) -> Path:
+def _locate_referenced_file(reference: dict[str, Any], folder: Path) -> Path:
     """Return the file that a reference names, which always lies in the checkpoint's folder."""
     return folder / Path(reference[_REFERENCE]).name
 
@@ -87,7 +84,7 @@ def _follow_references(state: dict[str, Any], folder: Path, mmap: bool) -> dict[
         return isinstance(item, dict) and _REFERENCE in item and "index" in item
 
     def follow(reference: dict[str, Any]) -> Any:
-        return read(locate_referenced_file(reference, folder))[reference["index"]]
+        return read(_locate_referenced_file(reference, folder))[reference["index"]]
 
     if not tree_any(is_reference, state, is_reference):
         return state
@@ -103,7 +100,7 @@ def compute_moments_checksum(moments: dict[Any, Any]) -> int:
 def read_stock_moments(reference: dict[str, Any], folder: Path, mmap: bool) -> dict[Any, Any] | None:
     """Return the moments that a reference stands for; None if its file is gone or holds anything else."""
     with suppress(Exception):  # a script may have written any format
-        moments: dict[Any, Any] = read_state(locate_referenced_file(reference, folder), mmap)["state"]
+        moments: dict[Any, Any] = read_state(_locate_referenced_file(reference, folder), mmap)["state"]
         return moments if compute_moments_checksum(moments) == reference["checksum"] else None
     return None
 

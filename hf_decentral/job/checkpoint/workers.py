@@ -36,6 +36,7 @@ from hf_decentral.job.checkpoint.snapshot import State, get_models
 from hf_decentral.job.checkpoint.stock_files import StockFiles
 from hf_decentral.job.config.strategy import ALLREDUCE, SyncStrategy
 from hf_decentral.migrations import WORKER_VERSION, read_formats_without_manifest, upgrade_worker_state
+from hf_decentral.migrations.tensors import restore_shared_model
 from hf_decentral.sync.codecs.gradients.formats import (
     ADAPTER_CHOICES,
     AUTO_FORMAT,
@@ -439,10 +440,11 @@ def restore_worker_states(
 
 def _restore_shared_model(plugin: CheckpointablePlugin, folder: Path, state: State) -> None:
     """Give ``state`` the tensors that it has left to the model file, or restart its stream. Collective."""
-    is_restored = deduplication.restore_shared_model(state, folder, get_models(plugin.accelerator))
+    streams = deduplication.list_stream_states(state)
+    is_restored = restore_shared_model(streams, folder, get_models(plugin.accelerator))
     if not all(plugin.handler.gather(is_restored)):
         warn_once(f"The model in {folder} has changed, so streamed gossip restarts from the workers' mean.")
-        for stream in deduplication.list_stream_states(state):
+        for stream in streams:
             stream.clear()
 
 

@@ -382,8 +382,6 @@ class QuantizedAllReduce:
         contents = FsdpBuffer(buffer, sys._getframe(1).f_locals, self._names)
         sizes = {name: math.prod(shape) for name, shape in contents.shapes.items()}
         gradients = split_by_parameter(buffer, sizes)
-        # Checkpoints of the second format have one residual for the whole buffer.
-        self._mean.split_stored_residual(f"{module}:{len(buffer)}", sizes)
         if not contents.needs_all_reduce:
             self._mean.accumulate(gradients)
             self._deferred.setdefault(module, set()).update(sizes)

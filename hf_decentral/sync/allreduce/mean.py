@@ -22,6 +22,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from hf_decentral.errors import SettingsError
+from hf_decentral.migrations.tensors import split_buffer_residual
 from hf_decentral.sync.allreduce.choice import (
     TIMED_STEPS,
     FormatChooser,
@@ -242,6 +243,7 @@ class HostMean:
             _add_by_name(self._stored, self.reducers.pop(unit).copy_residuals())
         self._plans[unit] = shapes, device, numel
         reducer = self._build_reducer(unit)
+        split_buffer_residual(self._stored, unit, shapes)
         if shapes.keys() & self._stored.keys():
             self._stored = reducer.load_residuals(self._stored)
 
@@ -635,11 +637,6 @@ class HostMean:
         self._carried = {key.removesuffix(_CARRIED): x for key, x in state.items() if key.endswith(_CARRIED)}
         turns = {key.removeprefix(_TURN): int(x) for key, x in state.items() if key.startswith(_TURN)}
         self._turns = Counter(turns)
-
-    def split_stored_residual(self, key: str, sizes: Mapping[str, int]) -> None:
-        """Divide a loaded residual of a full buffer, if there is one, among the buffer's parameters."""
-        if key in self._stored:
-            self._stored.update(split_by_parameter(self._stored.pop(key), sizes))
 
     def clear(self) -> None:
         """Free all plans and residuals."""

@@ -23,6 +23,7 @@ from torch._compile import _disable_dynamo
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils._pytree import tree_map_only
 
+from hf_decentral.migrations.tensors import add_ddp_prefix
 from hf_decentral.sync.allreduce.reducer.interface import Run
 from hf_decentral.sync.allreduce.reducer.join import NodeJoin, announce_collectives_to
 from hf_decentral.sync.allreduce.reducer.node import NodeSynchronizer
@@ -82,7 +83,7 @@ def attach_synchronizer(model: DistributedDataParallel, run: Run, join: NodeJoin
 def mark_as_gossiping(model: DistributedDataParallel) -> None:
     """Make a wrapper's forward passes, copies and pickles independent of the other workers."""
     vars(model).update({_GOSSIPS: True}, broadcast_buffers=False)
-    model.register_load_state_dict_pre_hook(_add_prefix_before_load)  # type: ignore[no-untyped-call]
+    model.register_load_state_dict_pre_hook(add_ddp_prefix)  # type: ignore[no-untyped-call]
 
 
 def _make_dummy_parameters(model: DistributedDataParallel) -> list[Tensor]:
@@ -106,7 +107,7 @@ def _init_without_reducer(
 ) -> None:
     nn.Module.__init__(wrapper)
     wrapper.module = module
-    wrapper.register_load_state_dict_pre_hook(_add_prefix_before_load)  # type: ignore[no-untyped-call]
+    wrapper.register_load_state_dict_pre_hook(add_ddp_prefix)  # type: ignore[no-untyped-call]
     device = next(module.parameters()).device
     is_on_one_gpu = bool(device_ids) and device.type != "cpu"
     vars(wrapper).update(
@@ -260,14 +261,6 @@ def _replace_yielding_hook(original: _Method, model: Any, *args: Any, **kwargs: 
 def _register_comm_hook(original: _Method, model: Any, state: Any, hook: Any) -> None:
     if not absorb_torch_hook(model._comm_hooks, state, hook):
         _replace_yielding_hook(original, model, state, hook)
-
-
-def _add_prefix_before_load(model: nn.Module, state_dict: dict[str, Any], prefix: str, *_: Any) -> None:
-    """Accept the bare model's names, which the prepared model has saved under the gossip of 0.8.0."""
-    names = [name for name in state_dict if name.startswith(prefix)]
-    if not any(name.startswith(f"{prefix}module.") for name in names):
-        for name in names:
-            state_dict[f"{prefix}module.{name.removeprefix(prefix)}"] = state_dict.pop(name)
 
 
 def _reduce(original: _Method, model: Any, protocol: int) -> Any:

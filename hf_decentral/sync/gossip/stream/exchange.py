@@ -19,6 +19,7 @@ import torch
 from torch import Tensor
 
 from hf_decentral.errors import checkpoint_mismatch_error
+from hf_decentral.migrations import tensors as migrations
 from hf_decentral.rounds import Round
 from hf_decentral.sync.gossip import consensus, stopping
 from hf_decentral.sync.gossip.averaging import build, is_stream
@@ -192,11 +193,9 @@ class Stream(WeightExchange):
             self._rebuild(buckets.list_deduplicated_params())
 
     def protect_loaded_weights_from_overwrite(self) -> None:
-        """Put back the local weights in an optimizer's state of 0.8.0, once its model is loaded."""
+        """Finish the upgrade of a loaded state, which needs the loaded model."""
         params = self._slices.list_slices(get_params(self._gossip.optimizer))
-        for index, (checksum, weights) in self._loaded.get("local", {}).items():
-            if index < len(params) and compute_tensor_checksum(params[index]) == checksum:
-                to_local(params[index]).detach().copy_(weights)
+        migrations.restore_local_weights(self._loaded, params)
 
     def continue_from(self, model: SharedModel) -> None:
         """Continue from a model that all workers hold, instead of from their exact mean. Collective."""

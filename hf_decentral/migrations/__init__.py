@@ -4,14 +4,14 @@ A reader passes what it has parsed through its format's ``upgrade_*`` function, 
 Nothing here writes a file. A record without a version has version 1. Records of that version differ in their
 keys, so its upgrade fills in what is missing, and leaves today's records as they are.
 
-The remote agent, which may import only the standard library, upgrades its own record.
+``tensors.py`` has the upgrades that need torch. The remote agent, which may import only the standard library,
+upgrades its own record.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -89,36 +89,6 @@ def upgrade_worker_state(state: Record, path: Path) -> Record:
     """Return the content of a worker's file. A loop that saved no progress counts its steps from 0."""
     _check_version(state.get("version", 1), WORKER_VERSION, str(path))
     return state | {"progress": {"steps": 0, "seeds": {}} | state.get("progress", {})}
-
-
-class _StandIn:
-    """Takes the pickled attributes of a mesh, a spec or a placement."""
-
-    def __init__(self, *_: Any) -> None: ...
-
-
-@contextmanager
-def replace_pickled_dtensors(path: Path, shard_class: type) -> Iterator[None]:
-    """Return a context in which a file's pickled DTensors load as ``shard_class``, without torch's classes.
-
-    Older workers' files hold them, and a pickled DeviceMesh opens only on the torch that wrote it.
-    """
-    from torch import serialization  # the launcher uses this module without loading torch
-
-    package = "torch.distributed."
-    allowed = serialization.get_safe_globals()
-    others = [x for x in allowed if not str(getattr(x, "__module__", "")).startswith(package)]
-    try:
-        serialization.clear_safe_globals()
-        serialization.add_safe_globals(others)
-        for name in serialization.get_unsafe_globals_in_checkpoint(path):
-            if name.startswith(package):
-                stand_in = shard_class if name.endswith(".DTensor") else _StandIn
-                serialization.add_safe_globals([(stand_in, name)])
-        yield
-    finally:
-        serialization.clear_safe_globals()
-        serialization.add_safe_globals(allowed)
 
 
 def upgrade_gossip_state(state: Mapping[str, Any]) -> Record:
