@@ -15,7 +15,6 @@ from hf_decentral.job.config.options import option
 from hf_decentral.launch.slurm.job import SlurmJob
 from hf_decentral.tools.experiments.catalog import TASKS
 from hf_decentral.tools.experiments.experiment import Experiment, get_replacement_for_script_flag
-from hf_decentral.tools.experiments.former_defaults import list_begun_runs
 from hf_decentral.tools.experiments.link_fit import fit_link
 from hf_decentral.tools.experiments.preflight import RunCheck, find_flag_problem
 from hf_decentral.tools.experiments.reproduce_settings import ReproduceSettings
@@ -108,7 +107,7 @@ class ReproduceCommand(ReproduceSettings):
         """Say which languages the runs translate, or raise the error that they would meet in the data."""
         from hf_decentral.tools.experiments.data_notes import check_pairs  # imported late for a fast --help
 
-        if list_begun_runs(experiment.output_dir, TASKS[self.task].checkpoint_prefix):
+        if experiment.begun_runs:
             return  # runs that have begun keep their languages, and the report names them
         try:
             notes = check_pairs(experiment)

@@ -11,11 +11,12 @@ upgrades its own record.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
 from hf_decentral.errors import CheckpointError, DecentralizedError, LaunchError, SettingsError
+from hf_decentral.utils.log import print_notice_once
 
 Record = dict[str, Any]
 
@@ -30,7 +31,10 @@ LAUNCH_VERSION = 1
 
 RUN_VERSION_KEY = "format_version"  # "version" is taken: job.json has the release under it
 
+# The setting by which a changed recipe names its predecessor. A run that began earlier lacks it.
+_FORMER_RECIPE = "former_recipe"
 _ADDED_TO_RECIPES = {"paper_protocol", "accum", "horizon"}
+_FIRST_PAPER_VARIANTS = ("allreduce", "aer", "allreduce+int4")
 _NUMBER_WITH_EXPONENT = r"[-+]?(?:\d+\.?\d*|\.\d+)[eE][-+]?\d+"
 _RENAMED_CLUSTER_KEYS = {
     "crowding": "contention",
@@ -150,7 +154,7 @@ def format_setting(value: object) -> str:
     return re.sub(f"'({_NUMBER_WITH_EXPONENT})'", lambda quoted: str(float(quoted[1])), text)  # in a section
 
 
-def has_settings_of(job: Record, recipe: Mapping[str, Any]) -> bool:
+def _has_settings_of(job: Record, recipe: Mapping[str, Any]) -> bool:
     """Return whether ``job.json`` names every setting that a bundled recipe had when the run began."""
     return recipe.keys() - _ADDED_TO_RECIPES <= job.keys()
 
@@ -167,7 +171,7 @@ def upgrade_kept_flags(flags: Mapping[str, Any]) -> Record:
     """Return the flags that a resumed run keeps. A run that began before a flag existed has it off."""
     missing = {
         **dict.fromkeys(("paper_protocol", "mixed_lengths", "fused", "hold_out"), False),
-        **dict.fromkeys(("former_recipe", "bucket_mb", "validation_tokens", "prefix")),
+        **dict.fromkeys((_FORMER_RECIPE, "bucket_mb", "validation_tokens", "prefix")),
         "launches": [["", 0]],
         # Such a checkpoint has the stored model's dtype, and optimizer state for all of its weights.
         "model_as_stored": True,
@@ -181,6 +185,67 @@ def upgrade_experiment_index(record: Record, path: Path) -> Record:
     """Return ``experiment.json``, in which earlier releases recorded only a computed link."""
     index = upgrade_run_record(record, path)
     return {"link": index["computed_link"] or "none", "diverged": [], **index}
+
+
+# ---- the defaults of a comparison, whose new runs must compare with those that its folder has ----
+
+
+def has_untuned_runs(folder: Path, jobs: Mapping[str, Record], untuned_recipe: Record) -> bool:
+    """Return whether a comparison of the size ``tiny`` began before its recipe was tuned, and say so.
+
+    Args:
+        jobs: the ``job.json`` of each run that has begun, by the name of its folder.
+    """
+    for job in jobs.values():
+        # Flags may have changed any value, but not a section.
+        has_section = str(job.get("allreduce")) == str(untuned_recipe.get("allreduce"))
+        if has_section and _has_settings_of(job, untuned_recipe):
+            print_notice_once(
+                f"{str(folder)!r} holds runs with the settings of --size tiny-untuned, so all its "
+                "runs keep those. For the present --size tiny, give another --output-dir."
+            )
+            return True
+    return False
+
+
+def find_former_recipe(
+    folder: Path, jobs: Mapping[str, Record], recipe: Record, read_recipe: Callable[[str], Record]
+) -> str | None:
+    """Return the name of the predecessor of ``recipe`` if a run began with that, and say so."""
+    former: str | None = recipe.get(_FORMER_RECIPE)
+    if not former:
+        return None
+    settings = read_recipe(former)
+    if not any(_FORMER_RECIPE not in job and _has_settings_of(job, settings) for job in jobs.values()):
+        return None
+    print_notice_once(
+        f"{str(folder)!r} holds runs that began with an earlier recipe, so all its runs keep the "
+        f"settings of recipes/{former}. For the paper's settings, give another --output-dir."
+    )
+    return former
+
+
+def upgrade_paper_variants(
+    variants: tuple[str, ...], jobs: Mapping[str, Record], has_former_recipe: bool
+) -> tuple[str, ...]:
+    """Return the default methods of the size ``paper``. One that was dropped stays where it has a run."""
+    if has_former_recipe:
+        return _FIRST_PAPER_VARIANTS
+    begun = {name.partition("-seed")[0] for name in jobs}
+    kept = [name for name in _FIRST_PAPER_VARIANTS if name.replace("+", "_") in begun]
+    return tuple(dict.fromkeys((*variants, *kept)))
+
+
+def is_auto_a_topology(folder: Path, jobs: Mapping[str, Record]) -> bool:
+    """Return whether the variant ``auto`` means gossip in a comparison, as up to 0.9.0, and say so."""
+    records = [job for name, job in jobs.items() if name.partition("-seed")[0] == "auto"]
+    if not any(job.get("topology") == "auto" for job in records):
+        return False
+    print_notice_once(
+        f"{str(folder)!r} holds runs in which the variant `auto` is gossip, so all its runs keep that "
+        "meaning. For `decentral_method: auto`, give another --output-dir."
+    )
+    return True
 
 
 # ---- the planner and the launcher ----

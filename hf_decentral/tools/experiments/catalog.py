@@ -19,6 +19,7 @@ from hf_decentral.job.config.strategy import AUTO, COMPRESSION
 from hf_decentral.sync.codecs.gradients.formats import QUANTIZED, get_gradient_format_title
 from hf_decentral.tools.bench.compare_methods import parse_method
 from hf_decentral.tools.experiments import paper_steps
+from hf_decentral.utils.files import read_config_dict
 
 PACKAGE = Path(__file__).resolve().parents[2]
 Flags = Mapping[str, Any]
@@ -122,8 +123,6 @@ class ModelSizePreset:
         flags: the training script's flags that override the recipe for all methods.
         gossip_flags: further overrides for the methods that gossip with the AccumAdam optimizer.
         needs_data: whether the user must give a dataset, because the bundled sample is too small.
-        former_variants: earlier releases' default methods, for the folders that they began.
-        former_size: the size that has this one's settings of earlier releases, for the same folders.
         link_trial_flags: the script's flags for a few timed steps. A size that has them gets an emulated link
             that fits those steps, unless the user chooses one.
     """
@@ -135,8 +134,6 @@ class ModelSizePreset:
     flags: Flags = field(default_factory=dict)
     gossip_flags: Flags = field(default_factory=dict)
     needs_data: bool = False
-    former_variants: tuple[str, ...] = ()
-    former_size: str | None = None
     link_trial_flags: Flags = field(default_factory=dict)
 
 
@@ -167,7 +164,7 @@ TASKS = {
                 workers=2,
                 link_trial_flags={"max_steps": 150, "log_every": 25, "eval_every": 0, "eval_contexts": 32},
             ),
-            TINY: ModelSizePreset("gpt2_tiny_tuned.yaml", _TINY_GPT2_VARIANTS, former_size=UNTUNED),
+            TINY: ModelSizePreset("gpt2_tiny_tuned.yaml", _TINY_GPT2_VARIANTS),
             UNTUNED: ModelSizePreset(
                 "gpt2_tiny.yaml",
                 _TINY_GPT2_VARIANTS,
@@ -181,13 +178,7 @@ TASKS = {
             "long": ModelSizePreset(
                 "gpt2_long.yaml", ("allreduce", "allreduce+bf16", "aer", ALONE), needs_data=True
             ),
-            "paper": ModelSizePreset(
-                "gpt2_small_paper.yaml",
-                ("allreduce", "aer"),
-                workers=16,
-                hosts=4,
-                former_variants=_USUAL_VARIANTS,
-            ),
+            "paper": ModelSizePreset("gpt2_small_paper.yaml", ("allreduce", "aer"), workers=16, hosts=4),
         },
     ),
     "translation": TaskDefinition(
@@ -201,7 +192,7 @@ TASKS = {
                 workers=2,
                 link_trial_flags={"max_steps": 5, "time_only": True},
             ),
-            TINY: ModelSizePreset("transformer_tiny_tuned.yaml", former_size=UNTUNED),
+            TINY: ModelSizePreset("transformer_tiny_tuned.yaml"),
             UNTUNED: ModelSizePreset("transformer_tiny.yaml"),
             "small": ModelSizePreset(
                 "t5_small.yaml",
@@ -209,9 +200,7 @@ TASKS = {
                 workers=2,
                 needs_data=True,
             ),
-            "paper": ModelSizePreset(
-                "transformer_base_paper.yaml", _TABLE_2, workers=16, hosts=4, former_variants=_USUAL_VARIANTS
-            ),
+            "paper": ModelSizePreset("transformer_base_paper.yaml", _TABLE_2, workers=16, hosts=4),
             "paper-en-fr": ModelSizePreset("transformer_big_paper.yaml", _TABLE_2, workers=16, hosts=4),
             "times": ModelSizePreset("transformer_base_times.yaml", tuple(paper_steps.METHODS)),
         },
@@ -223,6 +212,11 @@ def drop_replaced_dataset(recipe_values: Flags, flags: Flags) -> dict[str, Any]:
     """Return a recipe's values, without its dataset if the flags give a ``train_file`` instead."""
     replaced = ("dataset_name", "dataset_config_name", "dataset_revision") if flags.get("train_file") else ()
     return {name: value for name, value in recipe_values.items() if name not in replaced}
+
+
+def read_recipe(name: str) -> dict[str, Any]:
+    """Return the settings of a bundled recipe."""
+    return read_config_dict(find_bundled_file("scripts", f"recipes/{name}"))
 
 
 def find_bundled_file(folder: str, name: str) -> Path:

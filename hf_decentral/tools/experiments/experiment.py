@@ -4,20 +4,22 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+from hf_decentral import migrations
 from hf_decentral.errors import DataError, SettingsError, out_of_range_error, unknown_name_error
+from hf_decentral.job.config.strategy import AUTO
 from hf_decentral.job.planner.units import parse_bit_rate
 from hf_decentral.tools.experiments import catalog
 from hf_decentral.tools.experiments.catalog import Flags
-from hf_decentral.tools.experiments.former_defaults import choose_size_preset, choose_variant
-from hf_decentral.tools.experiments.records import choose_run_folder
+from hf_decentral.tools.experiments.records import choose_run_folder, read_begun_runs
 from hf_decentral.tools.experiments.revisions import read_pinned_commits
 from hf_decentral.tools.experiments.user_script import check_script_file, describe_script
 from hf_decentral.tools.text.hub import get_hub_id
+from hf_decentral.utils.files import read_config_dict
 
 EVALUATIONS = 10  # a run with --steps validates this many times
 GPT2_BATCH_SIZE = 8  # the default of pretrain_gpt2.py
@@ -167,6 +169,17 @@ class Experiment:
         return choose_size_preset(self.task, self.size, self.output_dir, self.recipe)
 
     @property
+    def begun_runs(self) -> dict[str, dict[str, Any]]:
+        """The settings of each run in the output folder that has begun, by the name of its folder."""
+        return read_begun_runs(self.output_dir, catalog.TASKS[self.task].checkpoint_prefix)
+
+    def choose_variant(self, name: str) -> catalog.TrainingVariant:
+        """Return what a variant's name means in the output folder."""
+        if name == AUTO and migrations.is_auto_a_topology(self.output_dir, self.begun_runs):
+            return catalog.TrainingVariant("{optim} on auto", AUTO)
+        return catalog.get_variant(name)
+
+    @property
     def script_file(self) -> Path:
         """The training script that all runs use."""
         if self.script is not None:
@@ -257,7 +270,7 @@ class Experiment:
         """Return the training script's flags for one variant: the model size's defaults, overridden by the
         user's flags and then by the variant's own.
         """
-        variant = choose_variant(self.task, name, self.output_dir)
+        variant = self.choose_variant(name)
         flags = {**self.flags, **variant.flags, **self.variant_flags.get(name, {})}
         if self.recipe is None:
             default_flags = dict(self.size_preset.flags)
@@ -399,3 +412,31 @@ def parse_flags(arguments: Sequence[str]) -> dict[str, Any]:
                 "write, for example: --size tiny -- --warmup_steps 50",
             )
     return {name: values[0] if len(values) == 1 else values for name, values in flags.items()}
+
+
+def choose_size_preset(
+    task: str, size: str, output_dir: Path, recipe: Path | None
+) -> catalog.ModelSizePreset:
+    """Return a size's defaults, or those with which the runs in this output folder began.
+
+    Args:
+        recipe: the user's recipe, which replaces the size's.
+    """
+    sizes = catalog.TASKS[task].sizes
+    preset = sizes[size]
+    jobs = read_begun_runs(output_dir, catalog.TASKS[task].checkpoint_prefix)
+    if not jobs:
+        return preset
+    if size == catalog.TINY and recipe is None:
+        untuned = sizes[catalog.UNTUNED]
+        if migrations.has_untuned_runs(output_dir, jobs, catalog.read_recipe(untuned.recipe)):
+            return untuned
+    try:
+        settings = read_config_dict(recipe) if recipe else catalog.read_recipe(preset.recipe)
+    except ValueError:
+        return preset  # the experiment reports an unusable recipe
+    former = migrations.find_former_recipe(output_dir, jobs, settings, catalog.read_recipe)
+    variants = preset.variants
+    if size == "paper":
+        variants = migrations.upgrade_paper_variants(variants, jobs, has_former_recipe=bool(former))
+    return replace(preset, recipe=former or preset.recipe, variants=variants)

@@ -17,7 +17,6 @@ from hf_decentral.job.config.strategy import ALLREDUCE
 from hf_decentral.migrations import RUN_VERSION, RUN_VERSION_KEY, upgrade_kept_flags, upgrade_run_record
 from hf_decentral.sync.transport import messages
 from hf_decentral.tools.experiments.catalog import find_bundled_file
-from hf_decentral.tools.experiments.records import FORMER_RECIPE
 from hf_decentral.tools.text import hub
 from hf_decentral.tools.text.languages import identify_language, strip_region
 from hf_decentral.tools.text.pretraining import STREAM_VALIDATION_CONTEXTS
@@ -28,7 +27,7 @@ logger = logging.getLogger(__name__)
 _KEPT_BOOLEAN_FLAGS = ("paper_protocol", "mixed_lengths", "fused", "hold_out")
 _RECORDED_FLAGS = (
     *("dataset_name", "dataset_revision", "bucket_mb", "source_lang", "target_lang", "prefix"),
-    "model_as_stored",
+    *("model_as_stored", "former_recipe"),
     *("data_version", "training_pairs", "training_sample"),  # read_pairs sets these
 )
 _PAPER_BUCKET_MB = 25.0  # DDP and the paper's code, Decent-DP, use this bucket size
@@ -44,7 +43,7 @@ class KeptFlags(TrainerCallback, ExportableState):
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Add the flags to the Trainer's state."""
-        vars(self).update(_get_kept_boolean_flags(args), former_recipe=getattr(args, FORMER_RECIPE, None))
+        vars(self).update(_get_kept_boolean_flags(args))
         vars(self).update({name: getattr(args, name, None) for name in _RECORDED_FLAGS})
         # A launch is an id and its first step. A resumed run inherits those that led to its checkpoint.
         saved = state.stateful_callbacks.get(_STATE_KEY, {}).get("attributes", {})
@@ -105,7 +104,7 @@ def find_former_recipe(settings: Any, record: Path | None) -> Path | None:
         record: as for :func:`restore_kept_flags`.
     """
     saved = _gather_saved_flags(record)
-    if saved is None or saved[FORMER_RECIPE] or not settings.former_recipe:
+    if saved is None or saved["former_recipe"] or not settings.former_recipe:
         return None
     recipe = find_bundled_file("scripts", f"recipes/{settings.former_recipe}")
     _warn_on_rank_zero(

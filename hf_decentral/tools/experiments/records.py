@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from hf_decentral.job.checkpoint.directory import CheckpointDir
 from hf_decentral.migrations import RUN_VERSION, RUN_VERSION_KEY, upgrade_job
 from hf_decentral.utils.files import to_jsonable, write_json
 
 RECORD = "job.json"  # in a run's folder: its settings
 SCRIPT = "script"  # the setting that identifies a user's script; runs of the bundled one lack it
-FORMER_RECIPE = "former_recipe"
-"""The setting by which a changed recipe names its predecessor. A run that began earlier lacks it."""
 
 
 def read_record(folder: Path, recipe: Mapping[str, str] | None = None) -> dict[str, Any] | None:
@@ -28,6 +26,16 @@ def read_record(folder: Path, recipe: Mapping[str, str] | None = None) -> dict[s
     except (OSError, ValueError, TypeError):
         return None
     return upgrade_job(record, folder / RECORD, recipe or {})
+
+
+def read_begun_runs(output_dir: Path, checkpoint_prefix: str) -> dict[str, dict[str, Any]]:
+    """Return the settings of each run that has results or a checkpoint, by the name of its folder."""
+    return {
+        folder.name: read_record(folder) or {}  # checking a run's settings reports a damaged record
+        for folder in (record.parent for record in output_dir.glob(f"*/{RECORD}"))
+        if (folder / "summary.json").exists()
+        or CheckpointDir(folder, checkpoint_prefix).list_all_checkpoints()
+    }
 
 
 def read_script_identity(folder: Path) -> str | None:
@@ -48,8 +56,3 @@ def choose_run_folder(plain: Path, seed: int) -> Path:
     named = plain.with_name(f"{plain.name}-seed{seed}")
     owner = (read_record(plain) or {}).get("seed", "0")
     return plain if owner == str(seed) and read_record(named) is None else named
-
-
-def strip_seed(folder_name: str) -> str:
-    """Return the name of a run's folder without the seed that :func:`choose_run_folder` adds."""
-    return re.sub(r"-seed\d+$", "", folder_name)

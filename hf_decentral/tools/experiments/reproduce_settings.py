@@ -24,9 +24,9 @@ from hf_decentral.tools.experiments.experiment import (
     Experiment,
     build_data_flags,
     build_steps_flags,
+    choose_size_preset,
     parse_flags,
 )
-from hf_decentral.tools.experiments.former_defaults import choose_size_preset
 
 VARIANTS_HELP = (
     "Comma-separated variants, the baseline first: TOPOLOGY or TOPOLOGY+AVERAGING, such as aer+int8; "

@@ -18,7 +18,6 @@ from hf_decentral.tools.bench.launch import exit_on_signals
 from hf_decentral.tools.experiments import catalog, launchers, link_limit, report
 from hf_decentral.tools.experiments.experiment import Experiment, TrainingJob
 from hf_decentral.tools.experiments.first_result import explain_tiny_result
-from hf_decentral.tools.experiments.former_defaults import choose_variant, list_begun_runs
 from hf_decentral.tools.experiments.launchers import LocalLauncher
 from hf_decentral.tools.experiments.locks import lock_folder
 from hf_decentral.tools.experiments.preflight import RunCheck, find_flag_problem
@@ -211,8 +210,7 @@ class ExperimentRunner:
         jobs = [state.job for state in pending_runs if not experiment.find_pinned_commit(state.job)]
         datasets = [experiment.get_dataset_to_pin(job) for job in jobs]
         names = list(dict.fromkeys(name for name in datasets if name))
-        prefix = catalog.TASKS[experiment.task].checkpoint_prefix
-        return [] if list_begun_runs(experiment.output_dir, prefix) else names
+        return [] if experiment.begun_runs else names
 
     def _describe_dataset_pinning(self, pending_runs: Sequence[RunFolderState]) -> list[str]:
         return [
@@ -453,7 +451,7 @@ class ExperimentRunner:
         return get_plain_name(self._get_variant_label(job.variant, optim))
 
     def _get_variant_label(self, name: str, optim: str) -> str:
-        variant = choose_variant(self.experiment.task, name, self.experiment.output_dir)
+        variant = self.experiment.choose_variant(name)
         return variant.label.replace("{optim}", _OPTIMIZER_TITLES.get(optim, optim))
 
     @property

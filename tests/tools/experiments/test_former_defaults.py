@@ -11,7 +11,7 @@ from safetensors.torch import load_file
 
 from hf_decentral.errors import CheckpointError
 from hf_decentral.tools.experiments.catalog import TASKS
-from hf_decentral.tools.experiments.former_defaults import choose_size_preset
+from hf_decentral.tools.experiments.experiment import choose_size_preset
 from hf_decentral.tools.experiments.reproduce_settings import ReproduceSettings
 from tests.cli.reproduce_command import commands, reproduce
 from tests.fixtures.write_paper_runs import COMMAND, SCRIPT_FLAGS
