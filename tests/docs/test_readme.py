@@ -140,6 +140,14 @@ def test_every_block_of_python_is_run():
 def test_the_first_screen_has_the_demo_the_tests_and_the_main_limit():
     screen = "\n".join(README.splitlines()[:30])
     assert "make demo" in screen and "make test" in screen and "Nothing has run on a GPU" in screen
+    assert "hf-decentral compare" in screen
+
+
+def test_the_first_table_has_the_figures_of_the_guide_to_compare():
+    printed = read_blocks("guides/compare.md", "text")[0].split("\n\n")[0].splitlines()[1:]
+    expected = [re.split(r"  +", line)[1:4] for line in printed]
+    rows = re.search(r"(^\|.*\n)+", README, flags=re.M)[0].splitlines()[2:]
+    assert [[cell.strip() or "-" for cell in row.split("|")[2:5]] for row in rows] == expected
 
 
 @pytest.mark.processes
