@@ -271,8 +271,9 @@ def test_gossip_is_streamed_on_a_slow_link(tmp_path: Path):
     gossip = read_run(tmp_path / "gossip")
     assert gossip.get("averaging").startswith("stream(")
     assert "accum=4 and horizon=short" in (tmp_path / "gossip" / "log.txt").read_text()
-    # With its validations it sends less than plain gossip does in two steps.
-    assert 0 < gossip.get("sent_bytes") < 8 * gossip.get("parameters")
+    # So short a run validates after each step, for which all weights catch up in 2 bits and their scales.
+    *_, before, last = map(json.loads, (tmp_path / "gossip" / "metrics.jsonl").read_text().splitlines())
+    assert 2 < 8 * (last["sent_bytes"] - before["sent_bytes"]) / gossip.get("parameters") < 3
 
 
 @pytest.mark.processes

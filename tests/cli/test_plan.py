@@ -259,7 +259,13 @@ def test_the_output_and_both_files_record_one_gain_over_the_best_stock_choice(ty
     _, out, _ = typed(*job.split(), "--json", str(path), "--write", str(launch))
     content, written = json.loads(path.read_text()), " ".join(launch.read_text().replace("#", "").split())
     gain, best = content["speedup_over_stock"], content["best_stock_choice"]
-    assert 1.2 < gain < 2 and content["recommendation"]["speedup_over_allreduce"] > 4
+    # One machine computes for 8 s. Two take 4 s, and the planner adds at most a fifth for waits and `split`.
+    (split,) = (row for row in content["rows"] if (row["topology"], row["codec"]) == ("allreduce", "split"))
+    to_loss = split["step_seconds"] * split["steps_to_same_loss"]
+    assert 4 < to_loss < 4.8 and gain == pytest.approx(8 / to_loss, rel=0.02)
+    # All-Reduce sends 32 GB in 25.6 s, of which only the backward pass hides a part.
+    all_reduce = content["recommendation"]["speedup_over_allreduce"] * to_loss
+    assert 25.6 + 4 / 3 < all_reduce < 25.6 + 4
     for text in (out, written, content["verdict"]):
         assert re.findall(r"([\d.]+) times as fast", text) == [f"{gain:.2f}"]
         assert f"the best stock choice ({best}), assuming 10,000 steps" in text

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from tests.launch.rig import Machines, needs_namespaces
@@ -33,7 +35,12 @@ def test_training_survives_a_killed_machine_which_returns_with_the_same_line(tmp
         machines.wait_until_empty()
     assert first.output.index("in the module recipe") < first.output.index("{'loss'")
     first.expect("  files .*gamma.* in the module recipe.*; beta has another file notes.txt")
-    assert "auto chose " in first.output and first.output.count("{'loss'") == 40
+    assert first.output.count("{'loss'") == 40
+    # The machine's speed decides which format wins. But its step must hold the pause, and be the shortest.
+    chosen, estimates = re.search(r"auto chose (\S+): .* would take about (.*)", first.output).groups()
+    found = re.findall(r"([\d.]+) (m?s) in (\w+)", estimates)
+    seconds = {name: float(value) / (1000 if unit == "ms" else 1) for value, unit, name in found}
+    assert 0.2 <= seconds[chosen] <= 1.07 * min(seconds.values()), estimates
     assert (machines.folders[0] / "runs/first/model.safetensors").exists()
 
 

@@ -1,0 +1,60 @@
+"""``auto`` with its real timer. The steps move its clock, so that this machine's speed does not count."""
+
+from unittest.mock import patch
+
+import pytest
+import torch
+from torch import nn
+
+from hf_decentral import DecentralizedPlugin
+from hf_decentral.plugin import lifecycle
+from hf_decentral.sync.allreduce import mean, step_model
+from hf_decentral.sync.codecs.gradients.formats import is_quantized
+from hf_decentral.sync.transport.link_test import LinkBandwidth
+from tests.plugin import loops
+from tests.processes import run
+
+pytestmark = pytest.mark.processes
+# The first step warms up, and the third also evaluates. Worker 1 is the slower one.
+PASS_SECONDS = [[5000, 100, 900, 100, 100, 100, 100], [5000, 300, 900, 300, 300, 300, 300]]
+
+
+def choose(rank, sending_seconds):
+    skipped = [0.0]
+    read_real_clock = step_model.read_clock_after_device_sync
+
+    def read_clock(device):
+        return read_real_clock(device) + skipped[0]
+
+    def measure(all_reduce, group_size, model_bytes, device):
+        return LinkBandwidth(8 * model_bytes / sending_seconds, False)
+
+    with (
+        patch.object(step_model, "read_clock_after_device_sync", read_clock),
+        patch.object(mean, "read_clock_after_device_sync", read_clock),
+        patch.object(lifecycle, "measure_link_bandwidth", measure),
+    ):
+        accelerator = loops.accelerator()
+        plugin = DecentralizedPlugin(method="auto", hosts=(1, 1)).attach(accelerator)
+        model = nn.Linear(256, 256)
+        model, optimizer = accelerator.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1))
+        for seconds in PASS_SECONDS[rank]:
+            loss = model(torch.ones(256)).square().mean()
+            skipped[0] += seconds
+            accelerator.backward(loss)
+            optimizer.step()
+            optimizer.zero_grad()
+    return plugin.handler.state.choice
+
+
+def choose_on_two_links(rank):
+    return choose(rank, sending_seconds=3), choose(rank, sending_seconds=600)
+
+
+def test_the_choice_rests_on_the_slowest_workers_undisturbed_step():
+    (fast, slow), other_worker = run(2, choose_on_two_links)
+    assert (fast, slow) == other_worker
+    assert fast.averaging == "plain" and is_quantized(slow.averaging)
+    for choice, sending_seconds in ((fast, 3), (slow, 600)):
+        assert choice.compute_seconds == pytest.approx(300, rel=0.02)
+        assert choice.stock_seconds == pytest.approx(300 + sending_seconds, rel=0.02)
