@@ -89,6 +89,14 @@ def upgrade_horizon(manifest: Record, total_steps: int) -> Record:
     return {"horizon": manifest.get("horizon", unnamed), "accum": manifest.get("accum", 4)}
 
 
+def has_accumadam_replaced_optimizer(manifest: Record, param_groups: list[Record]) -> bool:
+    """Return whether a run whose ``optim`` names another optimizer has trained with AccumAdam all the same.
+
+    Up to 0.8.0, AccumAdam replaced any optimizer. A run that began so continues so.
+    """
+    return any("horizon" in entry for entry in (manifest, *param_groups))
+
+
 def upgrade_worker_state(state: Record, path: Path) -> Record:
     """Return the content of a worker's file. A loop that saved no progress counts its steps from 0."""
     _check_version(state.get("version", 1), WORKER_VERSION, str(path))

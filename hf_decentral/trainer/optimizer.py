@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from accelerate.optimizer import AcceleratedOptimizer
 
 from hf_decentral.job.checkpoint.folder import read_manifest
+from hf_decentral.migrations import has_accumadam_replaced_optimizer
 from hf_decentral.optimizers import PAPERS_RULE, describe_rule, describe_window, table
 from hf_decentral.optimizers.accum_adam import AccumAdam, warn_if_checkpoint_overrides_settings
 from hf_decentral.optimizers.muon_adamw import MuonAdamW
@@ -39,10 +40,11 @@ def configure_and_announce_optimizer(trainer: PluginTrainer, checkpoint: str | N
     create_optimizer = trainer.create_optimizer
     built_windows: list[dict[str, Any]] = []
     accumadam = arguments.get_requested_accumadam(trainer.args)
-    # Up to 0.8.0, AccumAdam replaced any optimizer. A run that began so continues so.
-    is_other_optim = trainer.args.optim != accumadam
-    if accumadam and is_other_optim and checkpoint and _has_state_of_accumadam(trainer, Path(checkpoint)):
-        trainer.args.optim = accumadam
+    if accumadam and trainer.args.optim != accumadam and checkpoint:
+        folder = Path(checkpoint)
+        replaced = has_accumadam_replaced_optimizer(read_manifest(folder), states.read_param_groups(folder))
+        if any(plugin.handler.gather(replaced)):
+            trainer.args.optim = accumadam
 
     def create_and_announce(*args: Any, **kwargs: Any) -> Any:
         if not accumadam and not arguments.is_our_optimizer(trainer.args.optim):
@@ -78,12 +80,6 @@ def configure_and_announce_optimizer(trainer: PluginTrainer, checkpoint: str | N
     for built, loaded in zip(built_windows, _list_accumadam_window_settings(trainer.optimizer), strict=False):
         warn_if_checkpoint_overrides_settings(built, loaded)
     report.warn_if_slower_to_converge_than_ddp(trainer.state.max_steps)
-
-
-def _has_state_of_accumadam(trainer: PluginTrainer, checkpoint: Path) -> bool:
-    """Return whether the run that saved a checkpoint trained with AccumAdam. Collective."""
-    entries = [read_manifest(checkpoint), *states.read_param_groups(checkpoint)]
-    return any(trainer.plugin.handler.gather(any("horizon" in entry for entry in entries)))
 
 
 def _convert_scripts_optimizer(
