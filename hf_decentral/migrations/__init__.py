@@ -198,6 +198,13 @@ def upgrade_experiment_index(record: Record, path: Path) -> Record:
 # ---- the defaults of a comparison, whose new runs must compare with those that its folder has ----
 
 
+def _tell_what_is_kept(folder: Path, kept: str, present: str) -> None:
+    print_notice_once(
+        f"{str(folder)!r} holds runs that began with {kept}, so its new runs do the same. "
+        f"For {present}, give another --output-dir."
+    )
+
+
 def has_untuned_runs(folder: Path, jobs: Mapping[str, Record], untuned_recipe: Record) -> bool:
     """Return whether a comparison of the size ``tiny`` began before its recipe was tuned, and say so.
 
@@ -208,15 +215,12 @@ def has_untuned_runs(folder: Path, jobs: Mapping[str, Record], untuned_recipe: R
         # Flags may have changed any value, but not a section.
         has_section = str(job.get("allreduce")) == str(untuned_recipe.get("allreduce"))
         if has_section and _has_settings_of(job, untuned_recipe):
-            print_notice_once(
-                f"{str(folder)!r} holds runs with the settings of --size tiny-untuned, so all its "
-                "runs keep those. For the present --size tiny, give another --output-dir."
-            )
+            _tell_what_is_kept(folder, "the settings of --size tiny-untuned", "the present --size tiny")
             return True
     return False
 
 
-def find_former_recipe(
+def find_recipe_of_runs(
     folder: Path, jobs: Mapping[str, Record], recipe: Record, read_recipe: Callable[[str], Record]
 ) -> str | None:
     """Return the name of the predecessor of ``recipe`` if a run began with that, and say so."""
@@ -226,10 +230,7 @@ def find_former_recipe(
     settings = read_recipe(former)
     if not any(_FORMER_RECIPE not in job and _has_settings_of(job, settings) for job in jobs.values()):
         return None
-    print_notice_once(
-        f"{str(folder)!r} holds runs that began with an earlier recipe, so all its runs keep the "
-        f"settings of recipes/{former}. For the paper's settings, give another --output-dir."
-    )
+    _tell_what_is_kept(folder, f"the settings of recipes/{former}", "the paper's settings")
     return former
 
 
@@ -249,10 +250,7 @@ def is_auto_a_topology(folder: Path, jobs: Mapping[str, Record]) -> bool:
     records = [job for name, job in jobs.items() if name.partition("-seed")[0] == "auto"]
     if not any(job.get("topology") == "auto" for job in records):
         return False
-    print_notice_once(
-        f"{str(folder)!r} holds runs in which the variant `auto` is gossip, so all its runs keep that "
-        "meaning. For `decentral_method: auto`, give another --output-dir."
-    )
+    _tell_what_is_kept(folder, "gossip as the variant `auto`", "`decentral_method: auto`")
     return True
 
 

@@ -59,10 +59,6 @@ def _get_timeout_after_signal() -> float:
     return get_shutdown_timeout() / 3
 
 
-def _gather_from_ranks(value: Any) -> list[Any]:
-    return messages.gather(value) if dist.is_initialized() else [value]
-
-
 def _report_stop(cause: str, folder: object, train_call: int) -> None:
     """Say on this node that the run has stopped and saved, and how to resume it."""
     saved = f"Stopped by {cause}, and saved {folder or 'a checkpoint'}."
@@ -106,7 +102,7 @@ class StopSignalCoordinator:
             StopSignalCoordinator._active_instance.close()
 
         # The key is unique, since the store may outlive a restart of the workers.
-        tokens = _gather_from_ranks(uuid.uuid4().hex)
+        tokens = messages.gather_if_distributed(uuid.uuid4().hex)
         self._key = f"hf_decentral/stop/{tokens[0]}"
         self._world_size = len(tokens)
         self._rank = dist.get_rank() if self._world_size > 1 else 0
@@ -175,13 +171,13 @@ class StopSignalCoordinator:
         rank, number = self._signal_source or (self._rank, signal.SIGTERM)
         self._stopping.set()
         try:
-            last_round.agree_on_pending_exchanges(_gather_from_ranks)
+            last_round.agree_on_pending_exchanges(messages.gather_if_distributed)
             with stopping.saving_final_checkpoint():
                 folder = save()
             if os.environ.get("LOCAL_RANK", "0") in ("0", "-1"):
                 _report_stop(f"{signal.Signals(number).name} on worker {rank}", folder, train_call)
             # All ranks wait here, since a launcher ends the other processes as soon as one exits.
-            _gather_from_ranks(None)
+            messages.gather_if_distributed(None)
             marker = os.environ.get(SAVED_VARIABLE)
             if marker:
                 # Without the marker, the launcher reports the stop as unsaved.

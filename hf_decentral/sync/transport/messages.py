@@ -199,6 +199,11 @@ def decode(message: bytes, sender: str = "another worker") -> Any:
         ) from error
 
 
+def gather_if_distributed(value: Any) -> list[Any]:
+    """Gather a value from all ranks; a process without a process group gets only its own. Collective."""
+    return gather(value) if dist.is_initialized() else [value]
+
+
 def gather(
     value: Any,
     group: Any = None,

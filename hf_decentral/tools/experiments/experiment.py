@@ -435,7 +435,7 @@ def choose_size_preset(
         settings = read_config_dict(recipe) if recipe else catalog.read_recipe(preset.recipe)
     except ValueError:
         return preset  # the experiment reports an unusable recipe
-    former = migrations.find_former_recipe(output_dir, jobs, settings, catalog.read_recipe)
+    former = migrations.find_recipe_of_runs(output_dir, jobs, settings, catalog.read_recipe)
     variants = preset.variants
     if size == "paper":
         variants = migrations.upgrade_paper_variants(variants, jobs, has_former_recipe=bool(former))

@@ -1,27 +1,28 @@
-"""The scripts' flags that a resumed run keeps as they were at its start."""
+"""The scripts' flags that a resumed run keeps as they were at its start.
+
+A ``record`` is the run's settings.json or trainer_state.json. It is None for a new run, and on a machine that
+has no checkpoint yet.
+"""
 
 from __future__ import annotations
 
 import json
-import logging
 import uuid
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-import torch.distributed as dist
 from transformers.trainer_callback import ExportableState, TrainerCallback
 
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.job.config.strategy import ALLREDUCE
 from hf_decentral.migrations import RUN_VERSION, RUN_VERSION_KEY, upgrade_kept_flags, upgrade_run_record
-from hf_decentral.sync.transport import messages
+from hf_decentral.sync.transport.messages import gather_if_distributed
 from hf_decentral.tools.experiments.catalog import find_bundled_file
 from hf_decentral.tools.text import hub
 from hf_decentral.tools.text.languages import identify_language, strip_region
 from hf_decentral.tools.text.pretraining import STREAM_VALIDATION_CONTEXTS
-
-logger = logging.getLogger(__name__)
+from hf_decentral.utils.log import warn_once_per_terminal
 
 # `fused` is listed although a checkpoint restores it: the gradient scaler depends on the optimizer as built.
 _KEPT_BOOLEAN_FLAGS = ("paper_protocol", "mixed_lengths", "fused", "hold_out")
@@ -48,7 +49,7 @@ class KeptFlags(TrainerCallback, ExportableState):
         # A launch is an id and its first step. A resumed run inherits those that led to its checkpoint.
         saved = state.stateful_callbacks.get(_STATE_KEY, {}).get("attributes", {})
         earlier = upgrade_kept_flags(saved)["launches"] if state.global_step else []
-        self.launches = [*earlier, [_gather_from_all_ranks(uuid.uuid4().hex)[0], state.global_step]]
+        self.launches = [*earlier, [gather_if_distributed(uuid.uuid4().hex)[0], state.global_step]]
         # The entry is added here, because the state of an older checkpoint lacks it.
         state.stateful_callbacks[_STATE_KEY] = self.state()
 
@@ -79,35 +80,22 @@ def _read_saved_flags(record: Path) -> Mapping[str, Any] | None:
     return dict(callbacks.get(_STATE_KEY, {}).get("attributes", saved))
 
 
-def _gather_from_all_ranks(value: Any) -> list[Any]:
-    return messages.gather(value) if dist.is_initialized() else [value]
-
-
 def _gather_saved_flags(record: Path | None) -> Mapping[str, Any] | None:
     """Return the flags of the first worker that can read its record. Collective."""
-    gathered = _gather_from_all_ranks(_read_saved_flags(record) if record else None)
+    gathered = gather_if_distributed(_read_saved_flags(record) if record else None)
     found = [flags for flags in gathered if flags is not None]
     if not found:
         return None
     return upgrade_kept_flags(upgrade_run_record(found[0], record or "the run's checkpoint"))
 
 
-def _warn_on_rank_zero(message: str) -> None:
-    if not dist.is_initialized() or dist.get_rank() == 0:
-        logger.warning(message)
-
-
 def find_former_recipe(settings: Any, record: Path | None) -> Path | None:
-    """Return the recipe that a resumed run keeps, if it began before its ``--recipe`` changed. Collective.
-
-    Args:
-        record: as for :func:`restore_kept_flags`.
-    """
+    """Return the recipe that a resumed run keeps, if its ``--recipe`` has changed since. Collective."""
     saved = _gather_saved_flags(record)
     if saved is None or saved["former_recipe"] or not settings.former_recipe:
         return None
     recipe = find_bundled_file("scripts", f"recipes/{settings.former_recipe}")
-    _warn_on_rank_zero(
+    warn_once_per_terminal(
         f"The run began before {settings.recipe} changed, and resumes with the settings of {recipe}."
     )
     return recipe
@@ -120,7 +108,6 @@ def pin_dataset_revision(settings: Any, dataset_flag: str, record: Path | None) 
 
     Args:
         dataset_flag: the name of the flag that holds the dataset.
-        record: as for :func:`restore_kept_flags`.
     """
     saved = _gather_saved_flags(record) or {}
     name = hub.get_hub_id(getattr(settings, dataset_flag))
@@ -132,15 +119,17 @@ def pin_dataset_revision(settings: Any, dataset_flag: str, record: Path | None) 
     if hub.is_commit(saved_revision):
         if not hub.is_commit(revision):
             if revision:
-                _warn_on_rank_zero(f"The run resumes with --dataset_revision {saved_revision}, as it began.")
+                warn_once_per_terminal(
+                    f"The run resumes with --dataset_revision {saved_revision}, as it began."
+                )
             revision = saved_revision
         elif revision != saved_revision:
-            _warn_on_rank_zero(
+            warn_once_per_terminal(
                 f"dataset_revision is {revision} from here on; the run began with {saved_revision}"
             )
 
     local_commit = hub.find_commit(name, revision) if name else None
-    commits = set(_gather_from_all_ranks(local_commit))
+    commits = set(gather_if_distributed(local_commit))
     if len(commits) == 1:
         settings.dataset_revision = commits.pop() or revision
 
@@ -152,7 +141,6 @@ def choose_bucket_size(settings: Any, run: Settings, record: Path | None) -> Non
 
     Args:
         run: this package's settings, from the flags and all other sources.
-        record: as for :func:`restore_kept_flags`.
     """
     saved = _gather_saved_flags(record)
     is_plain_gossip = run.topology != ALLREDUCE and not run.has_auto_topology and run.averaging == "plain"
@@ -166,11 +154,7 @@ def choose_bucket_size(settings: Any, run: Settings, record: Path | None) -> Non
 
 
 def choose_stream_validation_tokens(settings: Any, record: Path | None) -> int | None:
-    """Return the tokens that a stream holds out at its start; None for a run that began without. Collective.
-
-    Args:
-        record: as for :func:`restore_kept_flags`.
-    """
+    """Return the tokens that a stream holds out first; None for a run that began without. Collective."""
     saved = _gather_saved_flags(record)
     if saved is not None:
         tokens: int | None = saved["validation_tokens"]
@@ -179,11 +163,7 @@ def choose_stream_validation_tokens(settings: Any, record: Path | None) -> int |
 
 
 def restore_kept_flags(settings: object, record: Path | None) -> None:
-    """Set the flags as a run's settings.json or trainer_state.json has them. Collective.
-
-    Args:
-        record: that file; None for a new run, or on a machine that has no checkpoint yet.
-    """
+    """Set the flags as a resumed run began. Collective."""
     flags = _gather_saved_flags(record)
     if flags is None:
         return
@@ -191,7 +171,7 @@ def restore_kept_flags(settings: object, record: Path | None) -> None:
         saved = bool(flags[name])
         setattr(settings, name, saved)
         if saved != requested:
-            _warn_on_rank_zero(f"The run resumes with --{name} {str(saved).lower()}, as it began.")
+            warn_once_per_terminal(f"The run resumes with --{name} {str(saved).lower()}, as it began.")
     if hasattr(settings, "source_lang"):
         _restore_translation_settings(settings, flags)
 

@@ -191,15 +191,6 @@ def find_resumed_checkpoint(settings: Any) -> Path | None:
     return Path(requested)
 
 
-def choose_inner_dropout(settings: Any) -> float | None:
-    """Return the flag, or else the resumed run's value: older checkpoints were trained with 0."""
-    given: float | None = settings.inner_dropout
-    checkpoint = find_resumed_checkpoint(settings)
-    if checkpoint and given is None and settings.model is None:
-        return read_attention_ffn_dropout(checkpoint)
-    return given
-
-
 def restore_settings(settings: Any, arguments: Sequence[str]) -> Any:
     """Return the settings with which a resumed run began; those of a new run stay as they are. Collective.
 
@@ -217,5 +208,6 @@ def restore_settings(settings: Any, arguments: Sequence[str]) -> Any:
     kept_flags.restore_kept_flags(settings, record)
     kept_flags.pin_dataset_revision(settings, "dataset_name", record)
     kept_flags.choose_bucket_size(settings, resolve_training_settings(settings), record)
-    settings.inner_dropout = choose_inner_dropout(settings)
+    if checkpoint and settings.inner_dropout is None and settings.model is None:
+        settings.inner_dropout = read_attention_ffn_dropout(checkpoint)
     return settings
