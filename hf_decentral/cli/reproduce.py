@@ -47,6 +47,12 @@ class ReproduceCommand(ReproduceSettings):
 
     def run(self) -> None:
         """Train the unfinished runs, and print the comparison."""
+        if {"--dry-run", "--dry_run"} & set(self.script_flags or ()):
+            raise SettingsError(
+                "--dry-run stands after `--`",
+                "what follows `--` goes to the training script",
+                "put it before",
+            )
         self._check_slurm_flags()
         slurm_job = SlurmJob.from_environment() if self.slurm else None
         settings = self if slurm_job is None else self._adapt_to_slurm_job(slurm_job)

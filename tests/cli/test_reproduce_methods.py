@@ -40,7 +40,7 @@ def test_a_method_that_cannot_run_is_named(flags, problem):
     assert problem in reproduce(f"gpt2 --dry-run {flags}").splitlines()[-1]
 
 
-@pytest.mark.parametrize(("name", "message"), [("dilocco", "mean 'diloco'"), ("powersgd(0)", "Unknown")])
+@pytest.mark.parametrize(("name", "message"), [("dilocco", "mean 'diloco'"), ("powersgd(0)", "rank of 1 to")])
 def test_a_misspelt_method_is_refused(name, message):
     with pytest.raises(DecentralizedError, match=message):
         reproduce(f"gpt2 --variants {name}")
@@ -69,3 +69,8 @@ def test_auto_diloco_and_powersgd_train():
     # Each matrix is sent as a row and a column, and each vector whole.
     elements = (300 + 16) + 2 * (16 + 16) + (16 + 48) + 2 * (16 + 64) + 240
     assert powersgd["sent_bytes"] == 17 * 4 * elements
+
+
+def test_a_dry_run_flag_among_the_scripts_flags_is_named():
+    with pytest.raises(DecentralizedError, match="ut it before"):
+        reproduce("gpt2 --size paper -- --dry-run")

@@ -99,15 +99,11 @@ def _offer_gossip(choice: Choice) -> list[str]:
 def _explain_stock_job(choice: Choice, machines: int, script_hook: str) -> str:
     if machines == 1:
         return ", since there is no link to save time on"
+    if script_hook and choice.step_seconds:
+        return f", since no method is faster than {script_hook}"
     if choice.obstacle:
         return f", because of {choice.obstacle}"
-    if choice.is_from_checkpoint:
-        return ", as before the checkpoint"
-    return (
-        f", since no method is faster than {script_hook}"
-        if script_hook
-        else ", since the link is fast enough"
-    )
+    return ", as before the checkpoint" if choice.is_from_checkpoint else ", since the link is fast enough"
 
 
 def _describe_loss(ratio: float, planned_steps: int, is_assumed: bool) -> str:

@@ -318,6 +318,8 @@ class RunRecord:
             compares_with_stock=self.has_stock_job,
             devices=state.devices,
         )
+        if state.script_hook and summary.chosen_format == PLAIN:  # its gain is not this package's
+            summary = replace(summary, chosen_format=state.script_hook, is_ddp=True)
         if tally.clock and self._gossips_through_nccl():
             summary = replace(summary, first_passes=list(tally.clock.first_passes))
         if self._are_machines_on_one_computer():

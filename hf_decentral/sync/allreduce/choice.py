@@ -94,6 +94,7 @@ class RunConditions(NamedTuple):
         ring_latency: the seconds for which torch's All-Reduce of a bucket waits for round trips, beyond those
             of the other formats; None unless it sends ``plain``, as it does for DDP.
         stock_itemsize: the bytes of an element in the stock job's All-Reduce; 0 for those of the gradients.
+        script_hook: a phrase for the script's compression hook, if that sends ``plain``.
         predict_stream: None unless the run may turn to streamed gossip.
         announces: False under ``method=auto``, where the report says what was chosen.
         began_without_gradients: whether this step began with a pass without gradients, as under PPO.
@@ -116,6 +117,7 @@ class RunConditions(NamedTuple):
     is_link_fast: bool = False
     ring_latency: float | None = None
     stock_itemsize: float = 0.0
+    script_hook: str = ""
     predict_stream: PredictStream | None = None
     announces: bool = True
     began_without_gradients: bool = False
@@ -197,7 +199,9 @@ class FormatChooser:
             best = rank_methods(costs, 1 + formats.get_allowed_slowdown(averaging))[0]
 
         if conditions.announces:
-            announce(_describe_choice(averaging, best, costs, self._bandwidth, obstacle))
+            names = {name: name for name in costs} | {formats.PLAIN: conditions.script_hook or formats.PLAIN}
+            named_costs = {names[name]: cost for name, cost in costs.items()}
+            announce(_describe_choice(averaging, names[best], named_costs, self._bandwidth, obstacle))
         cost = costs[best]
         choice = Choice(best, cost.step_seconds, cost.step_ratio, stock, computing, obstacle)
         may_gain = cost.seconds_to_loss > SAME_LOSS_RATIO * computing and not conditions.is_link_fast
@@ -417,7 +421,7 @@ def choose_timed_format(
     bandwidth, step_seconds, needs_more_steps = find_largest(
         conditions.link_rate, step_seconds, conditions.began_without_gradients
     )
-    if not bandwidth:
+    if not bandwidth and not conditions.script_hook:
         return TimedFormat(_FOUR_BITS if conditions.has_disk_for_residuals else _HALF_WIDTH)
     numel = sum(map(math.prod, shapes.values()))
     carried_bits = bandwidth * step_seconds / (numel * compute_ring_traffic_factor(position.hosts))
@@ -426,6 +430,8 @@ def choose_timed_format(
         plain_bits = 8 * (conditions.stock_itemsize or like.itemsize)
     if conditions.is_link_fast or carried_bits >= plain_bits:
         return TimedFormat(formats.PLAIN)
+    if conditions.script_hook:  # if it wins, the whole run is the script's own
+        return TimedFormat(formats.PLAIN, plain_bits > _LINK_BOUND * carried_bits and not needs_more_steps)
     if not conditions.has_disk_for_residuals:  # a checkpoint may be saved before the choice
         return TimedFormat(_HALF_WIDTH, 8 * torch.bfloat16.itemsize > _LINK_BOUND * carried_bits)
 
@@ -440,8 +446,6 @@ def choose_timed_format(
         return compute_bits_per_element(shapes, workers, formats.build_format(name))
 
     name = _FOUR_BITS if stays_at_4_bits or carried_bits >= count_bits(_FOUR_BITS) else smallest
-    if plain_bits <= count_bits(name):  # the script uses PowerSGD
-        return TimedFormat(formats.PLAIN)
     return TimedFormat(name, count_bits(name) > _LINK_BOUND * carried_bits and not needs_more_steps)
 
 

@@ -28,6 +28,9 @@ class AutoFormatHook:
     In ``plain`` it takes the ring or the script's hook, so that the run has the stock job's bits. In ``bf16``
     it takes the ring between near hosts: that copies less than the reducer, but each bucket waits for several
     round trips.
+
+    Args:
+        group: the ring's; None if the link needs the reducer's several connections.
     """
 
     def __init__(
@@ -40,7 +43,9 @@ class AutoFormatHook:
         self._reducer = reducer
         self._group = group
         self._script_hook: TorchHook | None = None
-        self._ring_formats = (PLAIN, "bf16") if has_low_latency else (PLAIN,)
+        self._ring_formats: set[str] = set()
+        if group is not None:
+            self._ring_formats = {PLAIN, "bf16"} if has_low_latency else {PLAIN}
         self._count_bytes = weakref.WeakMethod(count_bytes)
         self._means: list[torch.futures.Future[Tensor]] = []
 
@@ -51,6 +56,7 @@ class AutoFormatHook:
             itemsize: that of the gradients.
         """
         self._script_hook = hook
+        self._ring_formats.add(PLAIN)
         mean = self._reducer._mean
         shapes = list(mean._shapes.values())
         mean.get_conditions = partial(_add_script_hook, mean.get_conditions, hook, shapes, itemsize)
@@ -98,4 +104,8 @@ def _add_script_hook(
 ) -> RunConditions:
     conditions = get_conditions()
     nbytes = hook.estimate_bytes(shapes, itemsize, conditions.planned_steps)
-    return conditions._replace(stock_itemsize=nbytes / sum(map(math.prod, shapes)))
+    return conditions._replace(
+        stock_itemsize=nbytes / sum(map(math.prod, shapes)),
+        script_hook=hook.name,
+        ring_latency=conditions.ring_latency or 0.0,
+    )

@@ -48,6 +48,7 @@ from hf_decentral.sync.replicas.parameters import (
     get_trainable_params,
     get_trainable_shards,
 )
+from hf_decentral.sync.replicas.torch_hooks import TorchHook
 from hf_decentral.sync.transport import ProcessTransport, find_host_of_each_worker
 from hf_decentral.sync.transport.groups import (
     create_and_track_process_groups,
@@ -65,11 +66,11 @@ if TYPE_CHECKING:
     from hf_decentral.sync.allreduce.choice import PredictStream, RunConditions
     from hf_decentral.sync.allreduce.hooks import QuantizedAllReduce
     from hf_decentral.sync.allreduce.torch_ring import AutoFormatHook
-    from hf_decentral.sync.replicas.torch_hooks import TorchHook
 
 logger = logging.getLogger(__name__)
 _LARGE_BUFFER_BYTES = 4_000_000
 Hook = Callable[[Any], torch.futures.Future[Tensor]]
+TakeTorchHook = Callable[[Any, TorchHook], Hook]
 
 
 class AllReduceHandler(SyncHandler):
@@ -114,32 +115,35 @@ class AllReduceHandler(SyncHandler):
         synchronizer = find_synchronizer(model)
         group = synchronizer.averager.group if synchronizer else None
         hook: Hook = partial(_average_unquantized, group, self.config.averaging)
-        compete_with = None
+        take_torch_hook: TakeTorchHook = _keep_our_hook if self._wire_dtype else _use_torch_hook
         if self._should_quantize():
             reducer = self._create_quantized_all_reduce(model)
             if synchronizer and self.adds_bucket_views and model.device.type == "cuda":
                 synchronizer.averager.free_buckets_with_gradients()
             reducer.prepare_ddp_model(model)
             hook = reducer.reduce
+            take_torch_hook = _keep_our_hook
             if synchronizer and model.bucket_bytes_cap_default:
                 from hf_decentral.sync.allreduce.buckets import suggest_bucket_mb
 
                 megabytes = min(self.config.bucket_mb, suggest_bucket_mb(model))
                 self._quantized_buckets[reducer] = weakref.ref(model), round(megabytes * 2**20)
-            if self._may_use_torch_ring(model):
+            if self.config.averaging == AUTO_FORMAT:
                 from hf_decentral.sync.allreduce.torch_ring import AutoFormatHook
 
-                with self.translate_errors():
-                    ring = create_ring_group(model, self.config.comm_timeout)
+                ring = None
+                if self._may_use_torch_ring(model):
+                    with self.translate_errors():
+                        ring = create_ring_group(model, self.config.comm_timeout)
                 hook = AutoFormatHook(reducer, ring, self.state.has_low_latency, self.traffic.add_ring_bytes)
                 itemsize = max(param.itemsize for param in model.parameters() if param.requires_grad)
-                compete_with = partial(_compete_with_torch_hook, hook, self.state, itemsize)
+                take_torch_hook = partial(_compete_with_torch_hook, self.state, itemsize)
 
         schedule_check = weakref.WeakMethod(self._schedule_replica_check)
         on_reduction = partial(_call_weak_method, schedule_check, weakref.ref(model))
-        hook_state = _CommHookState(hook, self._make_should_reduce_callback(model), on_reduction)
+        should_reduce = self._make_should_reduce_callback(model)
+        hook_state = _CommHookState(hook, should_reduce, on_reduction, take_torch_hook)
         hook_state.yields_to_script = self.state.began_under_auto
-        hook_state.compete_with = compete_with
         model.register_comm_hook(hook_state, comm_hook)
 
     def _may_use_torch_ring(self, model: nn.Module) -> bool:
@@ -595,19 +599,26 @@ class _CommHookState:
 
     Attributes:
         yields_to_script: whether a script may register a hook of its own in place of this one.
-        compete_with: takes a compression hook of torch that the script registers; None to replace that.
     """
 
     yields_to_script = False
-    compete_with: Callable[[TorchHook], None] | None = None
 
     def __init__(
-        self, hook: Hook, should_reduce: Callable[[], bool], on_reduction: Callable[[], None]
+        self,
+        hook: Hook,
+        should_reduce: Callable[[], bool],
+        on_reduction: Callable[[], None],
+        take_torch_hook: TakeTorchHook,
     ) -> None:
+        self._take_torch_hook = take_torch_hook
         self._hook = hook
         self._should_reduce = should_reduce
         self._on_reduction = on_reduction
         self._reduces = False
+
+    def take_torch_hook(self, hook: TorchHook) -> None:
+        """Run a compression hook that the script registers, compete with it, or replace it."""
+        self._hook = self._take_torch_hook(self._hook, hook)
 
     @_disable_dynamo
     def reduce(self, bucket: Any) -> torch.futures.Future[Tensor]:
@@ -625,9 +636,19 @@ class _CommHookState:
         return {}  # DDP pickles its hooks, but its copy does not call them
 
 
-def _compete_with_torch_hook(ours: AutoFormatHook, state: RunState, itemsize: int, hook: TorchHook) -> None:
-    ours.compete_with(hook, itemsize)
-    state.script_hook = hook.name
+def _use_torch_hook(ours: Hook, theirs: TorchHook) -> Hook:
+    return theirs
+
+
+def _keep_our_hook(ours: Hook, theirs: TorchHook) -> Hook:
+    theirs.warn_of_replacement()
+    return ours
+
+
+def _compete_with_torch_hook(state: RunState, itemsize: int, ours: AutoFormatHook, theirs: TorchHook) -> Hook:
+    ours.compete_with(theirs, itemsize)
+    state.script_hook = theirs.name
+    return ours
 
 
 def _call_weak_method(method_ref: Callable[[], Any], model_ref: Callable[[], Any]) -> None:

@@ -60,6 +60,10 @@ class TorchHook:
         with leave_collectives_to_torch():
             return self.hook(self.state, bucket)
 
+    def warn_of_replacement(self) -> None:
+        """Say that this hook will not run."""
+        warn_once(f"This run's gradient averaging replaces {self.name}.")
+
     def estimate_bytes(self, shapes: Sequence[Sequence[int]], itemsize: int, steps: int) -> float:
         """Return the mean size of such gradients in the next steps, or after any warm-up if those are 0."""
         if self.hook is not self.inner or not self._is_power_sgd:
@@ -109,8 +113,9 @@ def absorb_torch_hook(ours: Sequence[tuple[Any, Any]], state: Any, hook: Any) ->
     torch_hook = find_torch_hook(state, hook)
     if torch_hook is None or not ours or ours[0][0] is not comm_hook:
         return False
-    if compete_with := getattr(ours[0][1], "compete_with", None):
-        compete_with(torch_hook)
-    else:
-        warn_once(f"This run's gradient averaging replaces {torch_hook.name}.")
+    _, our_state = ours[0]
+    if hasattr(our_state, "take_torch_hook"):
+        our_state.take_torch_hook(torch_hook)
+    else:  # a fault-tolerant run has an exchange of its own
+        torch_hook.warn_of_replacement()
     return True

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from hf_decentral import topology as topologies
-from hf_decentral.errors import LaunchError
+from hf_decentral.errors import LaunchError, out_of_range_error
 from hf_decentral.job.checkpoint.directory import (
     RUN_FOLDER_PREFIX,
     TRAINER_PREFIX,
@@ -95,7 +95,10 @@ def get_variant(name: str) -> TrainingVariant:
         return VARIANTS[name]
     if name.startswith(("powersgd", "ddp_powersgd")):
         # `hf-decentral bench` writes the rank after a colon, and `compare` in brackets.
-        return _build_compared_variant(re.sub(r":(.*)", r"(\1)", name.removeprefix("ddp_")))
+        match = re.fullmatch(r"(?:ddp_)?powersgd(?:[:(]([1-9]\d{0,3})\)?)?", name)
+        if match is None:
+            raise out_of_range_error("--variants", name, "a rank of 1 to 9,999", "write ddp_powersgd:4")
+        return _build_compared_variant(f"powersgd({match[1]})" if match[1] else "powersgd")
     topology, _, averaging = name.partition("+")
     if topology not in topologies.names() and name in import_algorithms_module().names():
         return _build_compared_variant(name)

@@ -105,7 +105,7 @@ def list_estimates(
     total_time = sum(times) if all(times) else 0
     total_disk = sum(disks) if all(disks) else 0
     rows.append(("All runs", total_time, total_disk))
-    machines = f"{experiment.hosts} machine(s) with {experiment.workers // experiment.hosts} GPU(s) each"
+    machines = f"{experiment.workers} GPUs in all, {experiment.workers // experiment.hosts} on each machine"
     gpu_hours = (
         f", for about {math.ceil(experiment.workers * total_time / 3600):,} GPU hours" if total_time else ""
     )
@@ -244,7 +244,7 @@ def _estimate_seconds(experiment: Experiment, state: RunFolderState, on_cpus: bo
         return left * line["seconds"] / line["step"], "the steps that are left, at the run's speed so far"
     prediction = None if on_cpus else _predict(experiment, state.job)
     if prediction is None or not left:
-        return 0, "for a run without an estimate, time some steps with --steps"
+        return 0, "a run without an estimate gets one once it has taken some steps"
     return left * prediction.step_seconds, "the planner's estimate, for the training steps alone"
 
 

@@ -29,6 +29,7 @@ from hf_decentral.utils.network import configure_socket_ifname, make_socket_ifna
 
 MODULE = "hf_decentral.tools.experiments.link_limit"
 _HANDLE = "6866:"  # with it, tc deletes only this module's discipline
+_MANUAL_HANDLE = "6867:"  # for a limit that outlasts the runs
 _NO_ROOT_HANDLES = ("0:", "ffff:")  # the kernel's default, and the hook for incoming packets
 _CAP_NET_ADMIN = 12  # from linux/capability.h
 _DEVICES = Path("/sys/class/net")
@@ -62,16 +63,16 @@ def _may_limit_link() -> bool:
     return bool(capabilities and int(capabilities[1], 16) >> _CAP_NET_ADMIN & 1)
 
 
-def _build_tc_commands(device: str, link: str, tc: str = "tc") -> tuple[str, str]:
+def _build_tc_commands(device: str, link: str, handle: str, tc: str = "tc") -> tuple[str, str]:
     """Return the commands that add and remove the limit."""
-    root = ("root", "handle", _HANDLE)
+    root = ("root", "handle", handle)
     _, _, _, *limit = make_rate_limit_command(device, link, QUEUE_SECONDS, root)
     # Unlike `replace`, `add` fails if somebody has set a discipline meanwhile.
     return shlex.join([tc, "qdisc", "add", *limit]), shlex.join([tc, "qdisc", "del", "dev", device, *root])
 
 
 def _advise_limiting_by_hand(link: str, device: str) -> str:
-    add, remove = _build_tc_commands(device, link)
+    add, remove = _build_tc_commands(device, link, _MANUAL_HANDLE)
     return (
         "install iproute2, and run as root (in a container, with NET_ADMIN); or keep --link, and have root "
         f"run `{add}` on each host before the runs, and `{remove}` after them"
@@ -115,6 +116,12 @@ def _has_link_already(device: str, link: str) -> bool:
     if not queues:
         return False
     root = next((queue for queue in queues if queue.get("root")), queues[0])
+    if root["handle"] == _HANDLE:
+        raise LaunchError(
+            f"another run has limited {device}",
+            "its end would remove the limit during this run",
+            f"wait for it; or, if it was killed, run: tc qdisc del dev {device} root handle {_HANDLE}",
+        )
     if root["kind"] == "tbf" and math.isclose(8 * root["options"]["rate"], bandwidth, rel_tol=0.01):
         return True
     raise LaunchError(
@@ -135,7 +142,7 @@ def limit_link(device: str, link: str) -> Iterator[None]:
         print(f"{device} has {link} already, and is left as it is.", flush=True)  # noqa: T201
         yield
         return
-    add, remove = _build_tc_commands(device, link, _find_tc() or "tc")
+    add, remove = _build_tc_commands(device, link, _HANDLE, _find_tc() or "tc")
     with subprocess.Popen(
         ["sh", "-c", _HOLD_LIMIT.format(add=add, remove=remove)],
         stdin=subprocess.PIPE,

@@ -199,7 +199,12 @@ class ExperimentRunner:
         self._print_notes(note for note in notes if not note.startswith(NO_SPACE))
         self._print_notes(self._describe_dataset_pinning(pending_runs))
         limit = link_limit.describe_limit(experiment.link) if experiment.hosts > 1 else []
-        return [*limit, *list_data_notes(experiment), *(note for note in notes if note.startswith(NO_SPACE))]
+        self._print_notes(limit[:1])  # what it does; any further note is a problem
+        return [
+            *limit[1:],
+            *list_data_notes(experiment),
+            *(note for note in notes if note.startswith(NO_SPACE)),
+        ]
 
     def _list_unpinned_datasets(self, pending_runs: Sequence[RunFolderState]) -> list[str]:
         """Return the Hub datasets whose commit is still to be fixed for all runs.

@@ -43,7 +43,10 @@ def check_powersgd(rank: int | None, settings: Settings, is_fp16: bool) -> None:
         raise out_of_range_error("--powersgd_rank", rank, expected, "leave out one of the two methods")
     if rank and is_fp16:
         expected = "no fp16 with it, since one overflow would stay in PowerSGD's error feedback for good"
-        advice = "train in bf16: --mixed_precision bf16 for GPT-2, or --bf16 for translation"
+        advice = (
+            "train in bf16 instead of the recipe's fp16: add `-- --mixed_precision bf16` to "
+            "`reproduce gpt2`, or `-- --bf16` to `reproduce translation`"
+        )
         raise out_of_range_error("--powersgd_rank", rank, expected, advice)
 
 

@@ -1,5 +1,7 @@
 """A compression hook of torch in the script is the job that ``auto`` has to beat."""
 
+from unittest.mock import patch
+
 import pytest
 import torch
 from accelerate import DistributedDataParallelKwargs
@@ -10,7 +12,9 @@ from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_
 from hf_decentral import DecentralizedPlugin
 from hf_decentral.plugin.report.auto_lines import describe_choice
 from hf_decentral.sync.codecs.gradients.formats import is_quantized
+from hf_decentral.sync.handlers import all_reduce
 from hf_decentral.sync.replicas.torch_hooks import find_torch_hook
+from hf_decentral.utils.launched import LaunchInfo
 from tests.plugin import loops
 from tests.plugin.auto.links import STEP_SECONDS, measured_link
 from tests.processes import run
@@ -28,7 +32,7 @@ SCRIPTS = {
 def train(rank, script, **settings):
     options = SCRIPTS.get(script, {})
     accelerator = loops.accelerator(kwargs_handlers=[DistributedDataParallelKwargs(**options)])
-    plugin = DecentralizedPlugin(hosts=(1, 1), **settings).attach(accelerator) if settings else None
+    plugin = DecentralizedPlugin(**{"hosts": (1, 1)} | settings).attach(accelerator) if settings else None
     torch.manual_seed(0)
     model = nn.Sequential(nn.Embedding(400, 256), nn.Linear(256, 256))
     model, optimizer = accelerator.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1))
@@ -55,12 +59,18 @@ def keep_or_replace(rank):
         assert state.choice.averaging == "plain"
         assert torch.equal(ours, train(rank, "PowerSGD")[0])
 
-        without_hook, plain = train(rank, "none", method="auto")
+        _, plain = train(rank, "none", method="auto")
         ours, state = train(rank, "fp16", method="auto")
-    assert is_quantized(state.choice.averaging) and torch.equal(ours, without_hook)
+    assert is_quantized(state.choice.averaging) and not torch.equal(ours, train(rank, "fp16")[0])
     assert "in place of the script's fp16 hook" in describe_choice(state.choice, state)[0]
     saved_by_hook = plain.choice.stock_seconds - state.choice.stock_seconds
     assert saved_by_hook == pytest.approx(5 * STEP_SECONDS, rel=0.01)
+
+    several_connections = patch.object(all_reduce, "read_launch_info", lambda: LaunchInfo(connections=4))
+    with measured_link(10), several_connections:
+        assert torch.equal(train(rank, "PowerSGD", method="compression")[0], train(rank, "PowerSGD")[0])
+    on_one_machine, _ = train(rank, "fp16", method="compression", hosts=(2,))
+    assert torch.equal(on_one_machine, train(rank, "fp16")[0])
 
     named = {"topology": "allreduce", "averaging": "int4"}
     assert torch.equal(train(rank, "PowerSGD", **named)[0], train(rank, "none", **named)[0])

@@ -91,6 +91,15 @@ def test_the_discipline_of_somebody_else_is_left_alone(hosts):
 
 @in_namespaces
 @pytest.mark.processes
+def test_a_second_run_does_not_rely_on_the_limit_of_the_first(hosts):
+    run_tc(hosts, f"add dev {DEVICE} root handle 6866: tbf rate 25gbit burst 1mb latency 10ms")
+    with hold(hosts) as process:
+        assert "nother run has limited" in process.communicate("pass")[0]
+    assert process.returncode and read_queue(hosts)[0] == "tbf"
+
+
+@in_namespaces
+@pytest.mark.processes
 def test_without_the_right_it_prints_commands_that_work(hosts):
     with hold(hosts, *WITHOUT_RIGHT) as process:
         output = process.communicate("pass")[0]

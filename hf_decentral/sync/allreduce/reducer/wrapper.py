@@ -53,7 +53,7 @@ _NEED_TORCH_REDUCER = (
     "join_hook", "_set_static_graph", "_register_builtin_comm_hook", "_register_fused_optim",
     "_register_buffer_comm_hook", "_update_process_group",
 )  # fmt: skip
-_REGISTER_HOOK = "_register_builtin_comm_hook", "_register_fused_optim"
+_REGISTER_BUILTIN_HOOK = "_register_builtin_comm_hook", "_register_fused_optim"
 
 
 def attach_synchronizer(model: DistributedDataParallel, run: Run, join: NodeJoin | None = None) -> None:
@@ -336,5 +336,5 @@ def _patch_class() -> None:
     for name in _NEED_TORCH_REDUCER:
         _patch_method(name, _call_with_torch_reducer)
     _patch_method("register_comm_hook", _register_comm_hook)
-    for name in _REGISTER_HOOK:
+    for name in _REGISTER_BUILTIN_HOOK:
         _patch_method(name, _replace_yielding_hook)
