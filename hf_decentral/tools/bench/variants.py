@@ -183,9 +183,15 @@ def register_powersgd(wrapped: DistributedDataParallel, rank: int) -> None:
     first = make_state(0, use_error_feedback=False, warm_start=False)
     later = make_state(2)
     later.iter = later.start_powerSGD_iter
-    register_torch_hook(
-        wrapped, lambda bucket: powerSGD_hook.powerSGD_hook(later if first.iter else first, bucket)
-    )
+
+    def compress(bucket: Any) -> Any:
+        future = powerSGD_hook.powerSGD_hook(later if first.iter else first, bucket)
+        # Under gloo it starts collectives on threads, which would race with DDP's for unused parameters.
+        if bucket.buffer().is_cpu:
+            future.wait()
+        return future
+
+    register_torch_hook(wrapped, compress)
 
 
 @cache
