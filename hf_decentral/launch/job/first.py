@@ -188,7 +188,11 @@ class FirstLauncher(MachineLauncher):
 
     def _serve_workers(self, listener: socket.socket, address: str) -> None:
         """Start the server at which the workers of all machines meet, only at the address that they use."""
-        port = listener.getsockname()[1]
+        held_address, port = listener.getsockname()[:2]
+        # A closed port stays taken while another thread starts ssh, so the socket is kept where it can be.
+        if held_address == address and not self._options.elastic:
+            self._resources.enter_context(serve_tcp_store(listener, address))
+            return
         listener.close()  # it has kept the port free until the address was known
         if self._options.elastic:
             bind = addresses.format_endpoints([(address, port)])
