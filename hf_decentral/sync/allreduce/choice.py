@@ -199,9 +199,9 @@ class FormatChooser:
             best = rank_methods(costs, 1 + formats.get_allowed_slowdown(averaging))[0]
 
         if conditions.announces:
-            names = {name: name for name in costs} | {formats.PLAIN: conditions.script_hook or formats.PLAIN}
-            named_costs = {names[name]: cost for name, cost in costs.items()}
-            announce(_describe_choice(averaging, names[best], named_costs, self._bandwidth, obstacle))
+            announce(
+                _describe_choice(averaging, best, costs, self._bandwidth, obstacle, conditions.script_hook)
+            )
         cost = costs[best]
         choice = Choice(best, cost.step_seconds, cost.step_ratio, stock, computing, obstacle)
         may_gain = cost.seconds_to_loss > SAME_LOSS_RATIO * computing and not conditions.is_link_fast
@@ -470,11 +470,14 @@ def gather_rows(row: Tensor, position: WorkerPosition, run: Callable[[Iterable[S
 
 
 def _describe_choice(
-    averaging: str, chosen: str, costs: Mapping[str, Cost], bandwidth: float, obstacle: str
+    averaging: str, chosen: str, costs: Mapping[str, Cost], bandwidth: float, obstacle: str, script_hook: str
 ) -> str:
-    times = ", ".join(f"{format_seconds(cost.step_seconds)} in {name}" for name, cost in costs.items())
+    def label(name: str) -> str:
+        return script_hook if script_hook and name == formats.PLAIN else name
+
+    times = ", ".join(f"{format_seconds(cost.step_seconds)} in {label(name)}" for name, cost in costs.items())
     rate = format_with_unit(bandwidth, "bit/s")
-    line = f"{averaging} chose {chosen}: at {rate} a step would take about {times}."
+    line = f"{averaging} chose {label(chosen)}: at {rate} a step would take about {times}."
     if costs[chosen].step_ratio > SAME_LOSS_RATIO:
         line += f" The same loss takes about {costs[chosen].step_ratio:g} times the steps."
     if obstacle:

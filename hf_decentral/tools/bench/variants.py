@@ -61,7 +61,7 @@ BUCKETS = (DEFAULT_BUCKET, "1mb", "4mb", "10mb")
 """Sizes among which ``ddp_tuned`` searches; the default is 25 MiB and a first one of 1 MiB."""
 
 POWERSGD_CPU_BUCKET_MB = 1_000_000
-"""On gloo, PowerSGD starts collectives from callbacks, so several buckets race and abort the process."""
+"""One bucket on CPUs, where :func:`register_powersgd` waits for each and so overlaps none with backward."""
 
 
 class UpdateClock:
