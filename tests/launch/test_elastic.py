@@ -30,6 +30,7 @@ def test_training_survives_a_killed_machine_which_returns_with_the_same_line(tmp
         (machines.folders[1] / "notes.txt").write_text("2")
         returned = machines.launch(1, first.join_line())
         returned.expect("machine beta joined with the state of machine")
+        first.expect("auto chose")  # each new group times its steps again, and those must have the pause
         machines.write("hurry", "")
         assert [launcher.end() for launcher in (first, returned, last)] == [0, 0, 0], first.output
         machines.wait_until_empty()
