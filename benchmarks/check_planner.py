@@ -38,8 +38,8 @@ from hf_decentral.job.planner import measured
 from hf_decentral.job.planner.job import Job
 from hf_decentral.job.planner.planning import (
     USUAL_TOPOLOGY,
+    choose_prediction,
     list_automatic_gossip,
-    pick_best_prediction,
 )
 from hf_decentral.job.planner.predict import Prediction
 from hf_decentral.job.planner.stream import TOPOLOGY
@@ -158,7 +158,7 @@ def predict_variants(cluster: Path, variants: Sequence[str]) -> tuple[dict[str, 
     methods = list(dict.fromkeys([PLAIN, *(method for *_, method in names if method)]))
     planned = plan(measured.read_cluster_file(cluster), topologies=topologies, averagings=methods)
     rows = {get_variant_name(row): row for row in planned.rows}
-    auto = pick_best_prediction([rows[name] for name in variants if rows[name].topology != ALLREDUCE])
+    auto = choose_prediction([rows[name] for name in variants if rows[name].topology != ALLREDUCE])
     return {name: rows[name] for name in variants}, get_variant_name(auto)
 
 

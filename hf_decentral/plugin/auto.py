@@ -1,7 +1,8 @@
 """``topology="auto"``: choose the topology and averaging method from measurements of the first steps.
 
 Between machines, the chooser ranks plain, bf16 and streamed gossip. On one machine, or with a given
-averaging, it ranks topologies. Checkpoints store the choice, so a resumed run keeps it.
+averaging, it ranks topologies. The timer, the link test and the rule are those of ``method="auto"``.
+Checkpoints store the choice, so a resumed run keeps it.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from __future__ import annotations
 import re
 import weakref
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from itertools import groupby
 from pathlib import Path
@@ -18,16 +19,14 @@ from typing import Any
 from torch import nn
 from torch.optim import Optimizer
 
-from hf_decentral.errors import DecentralizedError, SettingsError, TopologyError, checkpoint_mismatch_error
+from hf_decentral.errors import SettingsError, TopologyError, checkpoint_mismatch_error
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.job.config.strategy import ALLREDUCE, AUTO, is_auto_topology, replace_auto_topology
-from hf_decentral.job.planner import recommend_strategy
 from hf_decentral.job.planner.assumed import matches_model_size
 from hf_decentral.job.planner.candidates import AVERAGINGS, TOPOLOGIES
-from hf_decentral.job.planner.codec_costs import METHODS
 from hf_decentral.job.planner.job import Job
-from hf_decentral.job.planner.measured import ClusterProfile, read_cluster_file, write_cluster_file
-from hf_decentral.job.planner.planning import USUAL_TOPOLOGY, choose_gossip, recommend_gossip
+from hf_decentral.job.planner.measured import ClusterProfile, read_cluster_file
+from hf_decentral.job.planner.planning import recommend_gossip, recommend_strategy
 from hf_decentral.job.planner.stream import TOPOLOGY as STREAM_TOPOLOGY
 from hf_decentral.plugin import stream_choice
 from hf_decentral.plugin.running_job import read_job
@@ -37,8 +36,7 @@ from hf_decentral.plugin.trial import (
     TRIAL_STEPS,
     StepTimingTrial,
     build_no_communication_topology,
-    build_profile_from_trial,
-    measure_cluster_after_trial,
+    write_measured_cluster,
 )
 from hf_decentral.sync.codecs.gradients.formats import PLAIN
 from hf_decentral.sync.gossip.attach import restore_plan, switch_topology
@@ -135,7 +133,7 @@ class TopologyChooser:
             self._choose_from_cluster_file(trial)
             return
         self._list_candidate_topologies(trial)
-        trial.start_timing(times_phases=self._probes_cluster(trial))
+        trial.start_timing(TRIAL_STEPS, self._settings.write_cluster is not None)
 
     def reset(self) -> None:
         """Drop the references to optimizers whose topology is already chosen, so that they can be freed."""
@@ -224,7 +222,7 @@ class TopologyChooser:
         if self.chosen is None and self._settings.cluster is not None:
             self._choose_from_cluster_file(trial)
         elif self.chosen is None:
-            trial.start_timing(steps, self._probes_cluster(trial))
+            trial.start_timing(steps, self._settings.write_cluster is not None)
 
     @contextmanager
     def avoid_slow_mean(self) -> Iterator[None]:
@@ -234,15 +232,16 @@ class TopologyChooser:
         """
         active = [trial for trial in self._trials if trial.is_active and not trial.handle.is_suspended]
         active = [trial for trial in active if trial.handle in list_gossip_handles()]
-        begun = [trial for trial in active if trial.has_begun]
+        begun = [trial for trial in active if trial.timer.steps]
         if begun and self.chosen is None:
             self._choose_stream_early(max(begun, key=lambda trial: trial.parameter_bytes))
         if self.chosen is not None:
             for trial in begun:
                 self._end_trial(trial, self.chosen)
-        yield
-        for trial in active:
-            trial.restart_step_clock()
+        with ExitStack() as pauses:
+            for trial in active:
+                pauses.enter_context(trial.timer.pause(trial.device))
+            yield
 
     def _choose_stream_early(self, trial: StepTimingTrial) -> None:
         if trial.initial_weights is None or self._settings.write_cluster is not None:
@@ -321,8 +320,10 @@ class TopologyChooser:
             (trial for trial in self._trials if trial.steps_since_trial_end >= 0),
             key=lambda trial: trial.parameter_bytes,
         )
-        choose = self._measure_and_ask_planner if self._probes_cluster(trial) else self._choose_from_run
-        self._set_chosen_topology(choose(trial))
+        if self._settings.write_cluster is not None:
+            path = Path(self._settings.write_cluster).expanduser()
+            write_measured_cluster(trial, self._get_host_of_each_worker(trial), path)
+        self._set_chosen_topology(self._choose_from_run(trial))
 
     def _choose_from_run(self, trial: StepTimingTrial) -> AutoTopologyChoice:
         """Choose topology and averaging from the step times and the run's link test. Collective.
@@ -331,70 +332,24 @@ class TopologyChooser:
         """
         transport = trial.handle.transport
         hosts = self._get_host_of_each_worker(trial)
-        if self._state.link is None:
-            why = "the link was not measured"
-            return AutoTopologyChoice(self._find_usual_topology(trial), self._settings.averaging, why)
         job = stream_choice.measure_job(trial, self._trials, self._state, hosts)
-        needs_codec = self._allows_stream(trial) and choose_gossip(job).codec != PLAIN
-        if any(gather_from_all_processes(transport, needs_codec)):
-            job = stream_choice.add_codec_times(job, trial)
-        choices = gather_from_all_processes(transport, tuple(self._pick_best_topology(job, trial)))
-        return AutoTopologyChoice(*choices[0])
+        choice = self._pick_best_topology(job, trial)
+        if any(gather_from_all_processes(transport, choice.averaging != PLAIN)):
+            if self._allows_stream(trial):
+                job = stream_choice.add_stream_times(job, trial)
+                codecs: Sequence[str] = ["bf16"]
+            else:
+                codecs = self._list_candidate_topologies(trial)[1] or AVERAGINGS
+            job = stream_choice.add_codec_times(job, trial.device, codecs)
+            choice = self._pick_best_topology(job, trial)
+        return AutoTopologyChoice(*gather_from_all_processes(transport, tuple(choice))[0])
 
     def _allows_stream(self, trial: StepTimingTrial) -> bool:
         return stream_choice.allows_stream(self._settings, trial, self._state.spans_machines)
 
-    def _probes_cluster(self, trial: StepTimingTrial) -> bool:
-        """Return whether to time each pass and each link, which needs a worker on each GPU."""
-        if len(trial.handle.transport.shard_group) > 1 or self._state.nodes:
-            return False
-        return self._settings.write_cluster is not None or not self._allows_stream(trial)
-
     def _read_job(self, trial: StepTimingTrial) -> Job:
         optimizers = [each.optimizer for each in self._trials]
         return read_job(self._state, optimizers, self._get_host_of_each_worker(trial))
-
-    def _find_usual_topology(self, trial: StepTimingTrial) -> str:
-        names = self._list_candidate_topologies(trial)[0]
-        usual = self._replace_auto_in_topology(USUAL_TOPOLOGY)
-        return usual if usual in names else names[0]
-
-    def _measure_and_ask_planner(self, trial: StepTimingTrial) -> AutoTopologyChoice:
-        """Measure the network, and return the topology and averaging that worker 0 picks. Collective."""
-        transport = trial.handle.transport
-        hosts = self._get_host_of_each_worker(trial)
-        methods = self._list_candidate_topologies(trial)[1] or AVERAGINGS
-        writes = self._settings.write_cluster is not None
-        if writes:
-            methods = METHODS  # whoever plans from the file may use any of them
-        measurements = measure_cluster_after_trial(
-            trial, hosts, [name for name in methods if name in METHODS], time_all_reduce_codecs=writes
-        )
-
-        def make() -> AutoTopologyChoice | None:
-            if transport.local[0] != 0:
-                return None
-            try:
-                measured = build_profile_from_trial(trial, measurements)
-                self._write_cluster_file(measured)
-                return self._pick_best_topology(measured, trial)
-            except DecentralizedError as error:
-                why = f"nothing could be measured ({' '.join(str(error).split())})"
-                return AutoTopologyChoice(self._find_usual_topology(trial), self._settings.averaging, why)
-
-        choice = build_and_check_ranks_agree(transport, make, lambda choice: ())
-        return AutoTopologyChoice(*transport.gather(tuple(choice or ()))[0])
-
-    def _write_cluster_file(self, measurements: ClusterProfile) -> None:
-        """Write the measurements to the ``write_cluster`` path, if set. A failure is only logged."""
-        if self._settings.write_cluster is None:
-            return
-        path = Path(self._settings.write_cluster).expanduser()
-        try:
-            write_cluster_file(path, measurements)
-            print_status(f"wrote the cluster measurements to {path}, for hf-decentral plan --cluster")
-        except SettingsError as error:
-            print_status(str(error))
 
     def _choose_from_cluster_file(self, trial: StepTimingTrial) -> None:
         """Choose the topology from saved cluster measurements, which must match this run. Collective."""

@@ -18,7 +18,6 @@ from hf_decentral.errors import LaunchError
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.optimizers.accum_adam import AccumAdam
 from hf_decentral.sync.codecs.gradients.formats import PLAIN
-from hf_decentral.sync.transport.pinned import MEMORY_MARGIN, read_spare_gpu_bytes
 from hf_decentral.utils.log import warn_once
 
 Part = Literal["weights", "gradients", "optimizer"]
@@ -80,13 +79,6 @@ class Capacity(NamedTuple):
         """Return this process's capacity, whether or not it is in use. The host's includes swap space."""
         gpu = torch.cuda.get_device_properties(device).total_memory if device.type == "cuda" else None
         return cls(gpu, psutil.virtual_memory().total + psutil.swap_memory().total)
-
-
-def read_spare_bytes(device: torch.device, host_processes: int) -> float:
-    """Return the memory that this process can safely add: of its GPU, or of its share of the host."""
-    if device.type != "cuda":
-        return (1 - MEMORY_MARGIN) * float(psutil.virtual_memory().available) / host_processes
-    return read_spare_gpu_bytes(device, MEMORY_MARGIN)
 
 
 def count_state_copies(optimizer: Optimizer | None, settings: Settings) -> int:

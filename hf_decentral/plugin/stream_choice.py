@@ -1,4 +1,4 @@
-"""Measure what ``topology="auto"`` needs to weigh streamed gossip, and retune its period later."""
+"""Measure what ``topology="auto"`` needs for its choice, and retune streamed gossip's period later."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import torch
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.job.config.strategy import AUTO
 from hf_decentral.job.planner import stream_review
-from hf_decentral.job.planner.codec_costs import BUCKET_BYTES, measure_codec_costs
+from hf_decentral.job.planner.codec_costs import BUCKET_BYTES, METHODS, measure_codec_costs
 from hf_decentral.job.planner.job import Job
 from hf_decentral.job.planner.stream import (
     TOPOLOGY,
@@ -24,7 +24,7 @@ from hf_decentral.job.planner.stream import (
     format_stream,
 )
 from hf_decentral.job.planner.stream_costs import derive_conditions
-from hf_decentral.plugin.node_memory import read_spare_bytes
+from hf_decentral.job.planner.units import serialize_rate
 from hf_decentral.plugin.running_job import add_step_time, read_job
 from hf_decentral.plugin.trial import StepTimingTrial
 from hf_decentral.sync.gossip.averaging.base import StreamSchedule
@@ -35,8 +35,9 @@ from hf_decentral.sync.gossip.stream.shared_model import SharedModel, find_diffe
 from hf_decentral.sync.handlers.state import RunState
 from hf_decentral.sync.replicas.parameters import to_local
 from hf_decentral.sync.transport import Transport
-from hf_decentral.sync.transport.pinned import has_free_host_memory
-from hf_decentral.sync.transport.processes import gather_from_all_processes
+from hf_decentral.sync.transport.link_test import measure_link_bandwidth, ring_all_reduce_mean_
+from hf_decentral.sync.transport.pinned import has_free_host_memory, read_spare_bytes
+from hf_decentral.sync.transport.processes import gather_from_all_processes, get_comm_device
 from hf_decentral.sync.transport.stopwatch import read_clock_after_device_sync
 from hf_decentral.sync.transport.tunnel import is_tunnelled
 
@@ -45,7 +46,7 @@ _TIMED_SCHEDULES = StreamSchedule(16, 2), StreamSchedule(48, 2, 16)
 # The time to apply a machine's message, over that to encode one.
 _DECODING_SIGNS = 0.5
 _DECODING_FACTORS = 0.15
-_CODEC_SECONDS = 0.1  # for timing bf16
+_CODEC_SECONDS = 0.1  # for timing the codecs
 _MIN_STEPS_TO_RETUNE = 16
 _FAST_LINK = 5e9  # bits per second, at which an exact mean takes hardly longer than a copy to the host
 
@@ -82,7 +83,7 @@ def copy_initial_weights(handle: Gossip, link: float | None) -> SharedModel | No
 def measure_job(
     trial: StepTimingTrial, trials: Sequence[StepTimingTrial], state: RunState, hosts: Sequence[int]
 ) -> Job:
-    """Return the job with the step time and memory of all processes. Collective.
+    """Return the job with the link, the step time and the memory of all processes. Collective.
 
     Args:
         trial: the optimizer whose steps were timed.
@@ -91,10 +92,10 @@ def measure_job(
     transport = trial.handle.transport
     job = read_job(state, [each.optimizer for each in trials], hosts)
     local = [to_local(p) for each in trials for p in each.handle.exchanged_slices]
-    device = local[0].device if local else torch.device("cpu")
-    spare = read_spare_bytes(device, job.workers * job.gpus_per_worker // job.machines)
+    step = trial.timer.estimate_average_step(state.shares.list_relative_costs())
+    spare = read_spare_bytes(trial.device)
     sizes = sum(p.nbytes for p in local), count_model_payload_bytes([p.shape for p in local])
-    gathered = gather_from_all_processes(transport, (trial.step_seconds, spare, *sizes))
+    gathered = gather_from_all_processes(transport, (step.seconds, spare, *sizes))
     steps, spares, model_bytes, payload_bytes = zip(*gathered, strict=True)
     first_worker = slice(len(state.nodes[0] if state.nodes else transport.shard_group))
     job = replace(
@@ -103,24 +104,32 @@ def measure_job(
         spare_bytes=min(spares),
         stream_figures={"payload_bytes": sum(payload_bytes[first_worker])},
     )
+    if job.machines == 1:  # the run's link test was left out
+        device = get_comm_device(trial.device)
+        inside = measure_link_bandwidth(ring_all_reduce_mean_, len(gathered), max(model_bytes), device)
+        job = replace(job, cluster=replace(job.cluster, inside=serialize_rate(inside.bits_per_second)))
     return add_step_time(job, harmonic_mean(steps) if state.shares.is_balanced else max(steps))
 
 
-def add_codec_times(job: Job, trial: StepTimingTrial) -> Job:
-    """Time the codecs of bf16 and of streamed gossip, and return the job with those times. Collective."""
+def add_stream_times(job: Job, trial: StepTimingTrial) -> Job:
+    """Time the codec of streamed gossip, and return the job with those times. Collective."""
     transport = trial.handle.transport
-    device = trial.handle.exchanged_slices[0].device
     model = trial.initial_weights or SharedModel(trial.handle.exchanged_slices, transport)
     model.move_to_gpu_if_fits()  # time it where the steps will have it
     model.pin_values()
     conditions = _add_quantizing_times(derive_conditions(job), model, transport)
     model.cache.write_back()
+    return replace(job, stream_figures=vars(conditions))
+
+
+def add_codec_times(job: Job, device: torch.device, averagings: Sequence[str]) -> Job:
+    """Time the codecs of those averaging methods that have one, and return the job with those times."""
     size = job.work.parameter_bytes / job.gpus_per_worker
     timed = min(size, BUCKET_BYTES)
+    names = [name for name in averagings if name in METHODS]
     with torch.random.fork_rng([device] if device.type == "cuda" else []):
-        costs = measure_codec_costs(int(timed), device, ["bf16"], _CODEC_SECONDS).scaled(size / timed)
-    work = replace(job.work, combine_seconds=costs.combine_seconds, codings=costs.codings)
-    return replace(job, work=work, stream_figures=vars(conditions))
+        costs = measure_codec_costs(int(timed), device, names, _CODEC_SECONDS).scaled(size / timed)
+    return replace(job, work=replace(job.work, combine_seconds=costs.combine_seconds, codings=costs.codings))
 
 
 @torch.no_grad()

@@ -1,28 +1,31 @@
-"""The first steps of a ``topology="auto"`` run, in which workers train alone and the cluster is measured."""
+"""The first steps of a ``topology="auto"`` run, in which workers train alone and are timed."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
+from pathlib import Path
 from statistics import median
-from typing import Any
+from typing import Any, cast
 
+import torch
 from torch import nn
 from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
 
-from hf_decentral.errors import SettingsError
+from hf_decentral.errors import DecentralizedError
 from hf_decentral.job.config.strategy import is_auto_topology
-from hf_decentral.job.planner.calibration import RawClusterMeasurements, measure_cluster
+from hf_decentral.job.planner.calibration import measure_cluster
 from hf_decentral.job.planner.codec_costs import get_trainable_parameter_shapes
-from hf_decentral.job.planner.measured import ClusterProfile
+from hf_decentral.job.planner.measured import write_cluster_file
 from hf_decentral.job.planner.timers import StepPhaseTimer, StepTimeSummary
 from hf_decentral.rounds import Round
+from hf_decentral.sync.chooser.step_timer import StepTimer
 from hf_decentral.sync.gossip import Gossip, gossip
 from hf_decentral.sync.gossip.stream.shared_model import SharedModel
 from hf_decentral.sync.replicas.parameters import count_trained_bytes, get_params
 from hf_decentral.sync.replicas.steps import is_dummy_step
-from hf_decentral.sync.transport.stopwatch import read_clock_after_device_sync
 from hf_decentral.topology.base import Topology
+from hf_decentral.utils.log import print_status
 
 # The time budgets for probing links and timing codecs, in steps: together 1 % of a 400-step run. They are
 # clamped to a range of seconds, since steps of milliseconds would leave too little time to measure.
@@ -51,6 +54,8 @@ class StepTimingTrial:
         after: a callback that all workers run after every step, also once the topology is chosen.
 
     Attributes:
+        timer: has the times of whole steps.
+        phase_timer: times their passes too, if a cluster file is to be written.
         initial_weights: the weights before the first step, if streamed gossip may continue from them.
     """
 
@@ -63,7 +68,8 @@ class StepTimingTrial:
     ) -> None:
         self.optimizer = optimizer
         self.handle: Gossip = gossip(optimizer)
-        self.timer: StepPhaseTimer | None = None
+        self.timer = StepTimer()
+        self.phase_timer: StepPhaseTimer | None = None
         self.model = model
         self.initial_weights: SharedModel | None = None
         self._before_first_step = before
@@ -71,8 +77,6 @@ class StepTimingTrial:
         self._step = 0
         self._first_step: int | None = None
         self._length = TRIAL_STEPS
-        self._durations: list[float] = []
-        self._step_began = 0.0
         optimizer.register_step_pre_hook(self._record_step_number)
         optimizer.register_step_post_hook(self._advance_trial_after_step)
 
@@ -100,51 +104,30 @@ class StepTimingTrial:
         return count_trained_bytes(self.optimizer)
 
     @property
-    def has_begun(self) -> bool:
-        """Whether a step has been taken since :meth:`start_timing`."""
-        return bool(self._durations)
+    def device(self) -> torch.device:
+        """The device of the optimizer's parameters."""
+        return get_params(self.optimizer)[0].device
 
-    @property
-    def step_seconds(self) -> float:
-        """The lower quartile of the times of whole steps so far; 0 before the first.
-
-        Later steps are rather faster than these, in which caches fill and the workers agree on their shares.
-        """
-        durations = sorted(self._durations[_WARM_UP:] or self._durations[-1:] or [0.0])
-        return durations[len(durations) // 4]
-
-    def restart_step_clock(self) -> None:
-        """Leave the time since the last step out of :attr:`step_seconds`, as that of an evaluation."""
-        self._step_began = read_clock_after_device_sync(get_params(self.optimizer)[0].device)
-
-    def start_timing(self, steps: int = TRIAL_STEPS, times_phases: bool = True) -> None:
+    def start_timing(self, steps: int, times_phases: bool) -> None:
         """Start timing the optimizer's next ``steps`` steps.
 
         Args:
-            times_phases: whether to time their passes too, for the planner. That needs a hook on the model,
-                which ``torch.compile(fullgraph=True)`` may refuse.
+            times_phases: whether to time their passes too. That needs a hook on the model, which
+                ``torch.compile(fullgraph=True)`` may refuse.
         """
         self.stop_timing()
         self._first_step = None
         self._length = steps
         self.initial_weights = None
-        self.timer = StepPhaseTimer(self.optimizer, self.model) if times_phases else None
-        self._durations = []
-        self.restart_step_clock()
-
-    def summarize_steps(self) -> StepTimeSummary:
-        """Return a summary of the timed steps, waiting for the GPU to finish them."""
-        return (
-            StepTimeSummary((), (), None, (), self.parameter_bytes)
-            if self.timer is None
-            else self.timer.summarize()
-        )
+        self.phase_timer = StepPhaseTimer(self.optimizer, self.model) if times_phases else None
+        self.timer = StepTimer()
+        self.timer.finish_step(self.device)  # starts its clock
 
     def stop_timing(self) -> None:
-        """Stop timing, and remove the timer's hooks."""
-        if self.timer is not None:
-            self.timer.remove_hooks()
-            self.timer = None
+        """Remove the hooks that time the passes."""
+        if self.phase_timer is not None:
+            self.phase_timer.remove_hooks()
+            self.phase_timer = None
 
     @_disable_dynamo
     def _record_step_number(
@@ -164,66 +147,57 @@ class StepTimingTrial:
         step = self.handle.step
         if step == self._step:
             return  # this is a nested super().step()
-        if self.timer is not None and step - _WARM_UP == self._first_step:
-            self.timer.clear()
+        if self.phase_timer is not None and step - _WARM_UP == self._first_step:
+            self.phase_timer.clear()
         if self.is_active:
-            began = self._step_began
-            self.restart_step_clock()
-            self._durations.append(self._step_began - began)
+            if self.timer.count <= _WARM_UP:  # such a step serves only if the choice cannot wait
+                self.timer.steps.clear()
+            self.timer.finish_step(self.device)
         if self.initial_weights is not None and self.handle.workers > 2:  # so a stream may have a gain
             self.initial_weights.edits.record_weights()  # which must not multiply what the script writes
         self._on_step(self)
 
 
-def measure_cluster_after_trial(
-    trial: StepTimingTrial,
-    hosts: tuple[int, ...],
-    methods: Sequence[str],
-    time_all_reduce_codecs: bool = False,
-) -> RawClusterMeasurements:
-    """Gather all workers' step times, then measure the network and compression ``methods``. Collective.
+def write_measured_cluster(trial: StepTimingTrial, hosts: tuple[int, ...], path: Path) -> None:
+    """Measure all links and codecs, and write them with the trial's steps as a cluster file. Collective.
 
-    Args:
-        time_all_reduce_codecs: also time the quantizers of All-Reduce.
+    If the file cannot be made, worker 0 says why, and the run continues.
 
     Raises:
         PeerLost: a worker did not answer.
     """
-    gather = trial.handle.transport.gather
-    params = [p for group in trial.optimizer.param_groups for p in group["params"]]
-    steps: list[StepTimeSummary] = gather(trial.summarize_steps())
-    timed = [s for s in steps if s.compute_seconds]
-    step = max((median(s.compute_seconds) + median(s.local_seconds) for s in timed), default=0.0)
-    return measure_cluster(
+    transport = trial.handle.transport
+    steps: list[StepTimeSummary] = transport.gather(cast(StepPhaseTimer, trial.phase_timer).summarize())
+    untimed = [str(worker) for worker, summary in enumerate(steps) if not summary.compute_seconds]
+    is_writer = transport.local[0] == 0
+    if untimed:
+        if is_writer:
+            print_status(
+                f"{path} is not written, since no step of worker {', '.join(untimed)} could be timed. "
+                "Only steps without an evaluation are timed, so evaluate less often in the first steps."
+            )
+        return
+
+    step = max(median(summary.compute_seconds) + median(summary.local_seconds) for summary in steps)
+    measurements = measure_cluster(
         steps,
-        get_trainable_parameter_shapes(params),
+        get_trainable_parameter_shapes(get_params(trial.optimizer)),
         hosts,
-        params[0].device,
-        gather,
+        trial.device,
+        transport.gather,
         parameter_bytes=trial.parameter_bytes,
         link_seconds=_clamp(_PROBE_STEPS * step, _PROBE_SECONDS),
         codec_seconds=_clamp(_CODEC_STEPS * step, _CODEC_SECONDS),
-        methods=methods,
-        gradients=time_all_reduce_codecs,
         max_codec_bytes=_MAX_CODEC_BYTES,
     )
-
-
-def build_profile_from_trial(trial: StepTimingTrial, measurements: RawClusterMeasurements) -> ClusterProfile:
-    """Convert raw step and network measurements to the cluster description that the planner reads.
-
-    Raises:
-        SettingsError: a worker has timed no step.
-    """
-    untimed = [str(worker) for worker, s in enumerate(measurements.steps) if not s.compute_seconds]
-    if untimed:
-        raise SettingsError(
-            f"no step of worker{'s' if len(untimed) > 1 else ''} {', '.join(untimed)} could be timed",
-            "only steps without an evaluation are timed",
-            "evaluate less often in the first steps",
-        )
+    if not is_writer:
+        return
     model = "" if trial.model is None else type(trial.model).__name__
-    return measurements.build_cluster_profile(measurements.steps, model)
+    try:
+        write_cluster_file(path, measurements.build_cluster_profile(steps, model))
+        print_status(f"wrote the cluster measurements to {path}, for hf-decentral plan --cluster")
+    except DecentralizedError as error:
+        print_status(str(error))
 
 
 def _clamp(value: float, limits: tuple[float, float]) -> float:

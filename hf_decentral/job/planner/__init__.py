@@ -24,10 +24,10 @@ from hf_decentral.utils.lazy import make_lazy_getattr
 
 if TYPE_CHECKING:
     from hf_decentral.job.planner.cluster import Cluster
-    from hf_decentral.job.planner.planning import plan, recommend_strategy
+    from hf_decentral.job.planner.planning import plan
     from hf_decentral.job.planner.predict import Prediction
 
-__all__ = ["Cluster", "Prediction", "plan", "recommend_strategy"]
+__all__ = ["Cluster", "Prediction", "plan"]
 
 __getattr__ = make_lazy_getattr(
     __name__,
@@ -35,6 +35,5 @@ __getattr__ = make_lazy_getattr(
         "Cluster": "cluster",
         "Prediction": "predict",
         "plan": "planning",
-        "recommend_strategy": "planning",
     },
 )

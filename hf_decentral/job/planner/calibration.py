@@ -1,4 +1,4 @@
-"""Measure the links and codec costs of a running job, for ``calibrate`` and ``topology="auto"``."""
+"""Measure the links and codec costs of a running job, for ``calibrate`` and ``write_cluster``."""
 
 from __future__ import annotations
 
@@ -56,8 +56,6 @@ def measure_cluster(
     parameter_bytes: int,
     link_seconds: float,
     codec_seconds: float,
-    methods: Sequence[str] = METHODS,
-    gradients: bool = True,
     max_codec_bytes: int | None = None,
     progress: Progress = lambda what: None,
 ) -> RawClusterMeasurements:
@@ -70,8 +68,6 @@ def measure_cluster(
         gather: returns a value from every worker.
         link_seconds: the time budget for the links.
         codec_seconds: the time budget for gossip's codecs, and again for All-Reduce's quantizers.
-        methods: the averaging methods whose codecs are timed.
-        gradients: whether to time All-Reduce's quantizers too.
         max_codec_bytes: time the codecs on at most this many bytes, and scale the result.
 
     Raises:
@@ -83,10 +79,9 @@ def measure_cluster(
     barrier = partial(gather, None)
     dtype = step_summaries[0].dtype
     timed_bytes = min(parameter_bytes, max_codec_bytes or parameter_bytes)
-    costs = measure_codec_costs(timed_bytes, device, methods, codec_seconds, barrier, dtype)
+    costs = measure_codec_costs(timed_bytes, device, METHODS, codec_seconds, barrier, dtype)
     costs = costs.scaled(parameter_bytes / timed_bytes)
-    if gradients:
-        quantizers = measure_quantizer_costs(shapes, len(hosts), device, codec_seconds, barrier, dtype)
-        costs = replace(costs, gradient_codings=quantizers)
+    quantizers = measure_quantizer_costs(shapes, len(hosts), device, codec_seconds, barrier, dtype)
+    costs = replace(costs, gradient_codings=quantizers)
     progress("codecs")
     return RawClusterMeasurements(step_summaries, gather(costs), probed, shapes)

@@ -43,7 +43,6 @@ from hf_decentral.utils.log import format_seconds, format_with_unit
 
 USUAL_TOPOLOGY = "aer"
 """The topology that ``auto`` takes between machines, unless it takes streamed gossip."""
-_LATE_SHARE = 0.01  # of a step; if plain gossip waits longer, the link counts as slow
 _BASELINE = CandidateStrategy(ALLREDUCE, PLAIN)
 
 
@@ -70,10 +69,17 @@ class Recommendation:
 
 
 def pick_best_prediction(rows: Sequence[Prediction]) -> Prediction:
-    """Return the predicted configuration that ranks first by its time to All-Reduce's loss.
+    """Return the predicted configuration that ranks first by its time to All-Reduce's loss."""
+    return rank_methods(_get_costs(_sort_by_safety(rows)))[0]
 
-    Near ties go to All-Reduce, then to the more exact format, to faster mixing, and to fewer bytes.
-    """
+
+def choose_prediction(rows: Sequence[Prediction]) -> Prediction:
+    """Return the predicted configuration that ``auto`` takes, which prefers those that keep the loss."""
+    return choose_method(_get_costs(_sort_by_safety(rows)))
+
+
+def _sort_by_safety(rows: Sequence[Prediction]) -> list[Prediction]:
+    """Return All-Reduce first, and then the rows with a more exact format, faster mixing and fewer bytes."""
     coarseness = {name: place for place, name in enumerate(FORMATS)}
 
     def preference(row: Prediction) -> tuple[float, ...]:
@@ -81,11 +87,7 @@ def pick_best_prediction(rows: Sequence[Prediction]) -> Prediction:
         coarse = coarseness.get(strip_arguments(row.codec), math.inf)
         return row.topology != ALLREDUCE, coarse, rounds, row.sent_bytes, row.step_seconds
 
-    return _pick_in_order(sorted(rows, key=preference))
-
-
-def _pick_in_order(rows: Sequence[Prediction]) -> Prediction:
-    return rank_methods(_get_costs(rows))[0]
+    return sorted(rows, key=preference)
 
 
 def _get_costs(rows: Sequence[Prediction]) -> dict[Prediction, Cost]:
@@ -142,9 +144,7 @@ def choose_gossip(job: Job) -> Prediction:
     """Return the prediction for the gossip that ``topology="auto"`` takes between this job's machines."""
     job = replace(job, spare_bytes=max(0.0, job.spare_bytes))  # streamed gossip fits any job that runs
     _, *rows = predict_candidate_performance(job, [_BASELINE, *list_automatic_gossip(job)], interval=False)
-    if rows[0].wire_seconds > _LATE_SHARE * rows[0].step_seconds:
-        rows.sort(key=lambda row: not row.is_streamed)  # it wins a tie, for its checkpoint after a failure
-    return _pick_in_order(rows)
+    return choose_prediction(rows)
 
 
 def format_method_name(prediction: Prediction | ScalingPoint) -> str:
@@ -327,9 +327,8 @@ def recommend_strategy(
     averagings: Sequence[str] | None = None,
     order: str = "awc",
     delay: int | None = None,
-    allreduce: bool = False,
 ) -> Recommendation:
-    """Return the topology and averaging method predicted to reach All-Reduce's loss in the least time.
+    """Return the gossip that ``topology="auto"`` takes on one machine, or with a given averaging or order.
 
     It is deterministic, and has the step ratios of :func:`plan`.
 
@@ -339,21 +338,16 @@ def recommend_strategy(
         averagings: choose among these averaging methods; None: all formats and the measured codecs.
         order: the order of averaging and the local step.
         delay: local steps that an exchange stays in flight; None: the order's default.
-        allreduce: also consider All-Reduce, plain or quantized. A run that already gossips cannot switch
-            to it; the nearest choice is then ``complete``, which averages all parameters in every step.
 
     Raises:
         SettingsError: a name that does not exist.
     """
     compared, _ = list_candidates(measured, topologies, averagings, order, delay)
-    if averagings is None:
-        compared, _ = merge_equivalent_formats(measured, compared, ())
-    rows = predict_candidate_performance(measured, compared, interval=False)
-    reduced = [row for row in rows if row.topology == ALLREDUCE and row.codec in (averagings or (row.codec,))]
-    among = [row for row in rows if row.topology != ALLREDUCE] + (reduced if allreduce else [])
-    if not among:
+    gossip = [candidate for candidate in compared if candidate.topology != ALLREDUCE]
+    if not gossip:
         return Recommendation("complete", PLAIN, "there is nothing to choose from", 1.0)
-    row = pick_best_prediction(among)
+    baseline, *rows = predict_candidate_performance(measured, [_BASELINE, *gossip], interval=False)
+    row = choose_prediction(rows)
     limits = {
         "compute": "nearly all of it is compute",
         "wire": f"communication adds {format_number(1000 * row.wire_seconds)} ms",
@@ -362,7 +356,7 @@ def recommend_strategy(
     reason = f"all others are likely to train badly too ({row.mark})" if row.mark else limits[row.limited_by]
     why = (
         f"{_format_step_time(row)} a step, {row.speedup_over_allreduce:.2f} times as fast as All-Reduce "
-        f"to the same loss; {reason}; All-Reduce would take {_format_step_time(rows[0])}"
+        f"to the same loss; {reason}; All-Reduce would take {_format_step_time(baseline)}"
     )
     return _build_recommendation_from_prediction(row, why)
 

@@ -33,18 +33,19 @@ from hf_decentral.sync.chooser.ranking import (
     rank_methods,
 )
 from hf_decentral.sync.chooser.step_ratios import Training, estimate_format_ratio
+from hf_decentral.sync.chooser.step_timer import StepTimer, TimedStep
 from hf_decentral.sync.codecs.gradients import formats
 from hf_decentral.sync.codecs.gradients.adapters import find_adapter_rank
 from hf_decentral.sync.codecs.gradients.tiles import Shapes, TileFormat, compute_bits_per_element
 from hf_decentral.sync.transport.collectives import CollectiveKind, Steps, UncountedRequest, WorkerPosition
 from hf_decentral.sync.transport.link_test import measure_link_bandwidth
-from hf_decentral.sync.transport.pinned import MEMORY_MARGIN, has_free_host_memory, read_spare_gpu_bytes
+from hf_decentral.sync.transport.pinned import has_free_host_memory, read_spare_bytes, read_spare_gpu_bytes
 from hf_decentral.sync.transport.processes import compute_ring_traffic_factor
 from hf_decentral.sync.transport.routes import get_staged_backend
 from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.utils.log import PREFIX, format_seconds, format_with_unit, print_status
 
-TIMED_STEPS = 4  # the fastest counts, since others may compile, evaluate or save
+TIMED_STEPS = 4  # of so few, the fastest counts
 _LINK_BOUND = 2  # steps of sending, beyond which exact times of the computing hardly change a choice
 _FOUR_BITS = formats.AUTO_CHOICES[-1]
 _HALF_WIDTH = "bf16"  # the smallest format without residuals
@@ -153,7 +154,7 @@ class FormatChooser:
         rank: that of the adapter, if nothing else is trained; otherwise 0.
     """
 
-    timer: step_model.StepTimer
+    timer: StepTimer
     reducers: Sequence[QuantizedReducer]
     position: WorkerPosition
     run: Callable[[Iterable[Steps]], None]
@@ -288,7 +289,7 @@ class FormatChooser:
         return 8 * _HEADER_BYTES * messages / self._bandwidth
 
     @cached_property
-    def _timed_step(self) -> tuple[step_model.TimedStep, float]:
+    def _timed_step(self) -> tuple[TimedStep, float]:
         """An average one of the timed steps, and the work of their format in it. Collective at first."""
         step = self.timer.estimate_average_step(self.conditions.step_costs)
         # The shares may not have settled yet. Once they have, a slow worker hides less of the transfer.
@@ -358,7 +359,7 @@ class FormatChooser:
         itemsize = get_residual_itemsize(fmt, self._like.device)
         if itemsize <= self.reducers[0].options.room and not formats.is_quantized(self.timed):
             needed += self._numel * itemsize / self.position.workers_per_host  # not in the peak so far
-        return needed <= read_spare_gpu_bytes(self._like.device, MEMORY_MARGIN)
+        return needed <= read_spare_bytes(self._like.device)
 
     def _has_memory_for_residuals(self, fmt: TileFormat) -> bool:
         device = self._like.device

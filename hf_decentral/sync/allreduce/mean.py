@@ -36,8 +36,9 @@ from hf_decentral.sync.allreduce.reduction import QuantizedReducer, get_param_na
 from hf_decentral.sync.allreduce.residuals import fits_host_memory, get_residual_itemsize
 from hf_decentral.sync.allreduce.small_models import ChunkOptions
 from hf_decentral.sync.allreduce.solver_handles import reserve_solver_handles
-from hf_decentral.sync.allreduce.step_model import StepTimer, build_wire_format
+from hf_decentral.sync.allreduce.step_model import build_wire_format
 from hf_decentral.sync.chooser.ranking import Choice
+from hf_decentral.sync.chooser.step_timer import StepTimer
 from hf_decentral.sync.codecs.gradients import formats
 from hf_decentral.sync.codecs.gradients.adapters import find_adapter_rank
 from hf_decentral.sync.codecs.gradients.tiles import GradientChunk, Shapes, TileFormat

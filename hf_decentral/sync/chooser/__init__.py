@@ -1,1 +1,1 @@
-"""Rank methods by their time to a loss, for ``plan``, both ``auto`` settings and the report."""
+"""Time steps, and rank methods by time to a loss, for ``plan``, both ``auto`` settings and the report."""

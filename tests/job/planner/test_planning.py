@@ -17,14 +17,19 @@ from hf_decentral import averaging
 from hf_decentral import topology as topologies
 from hf_decentral.errors import SettingsError
 from hf_decentral.job.config.sources import resolve_settings
-from hf_decentral.job.planner import plan, recommend_strategy
+from hf_decentral.job.planner import plan
 from hf_decentral.job.planner.assumed import NominalClusterSpec, build_nominal_cluster_profile
 from hf_decentral.job.planner.candidates import list_candidates
 from hf_decentral.job.planner.iteration import SyncMethodSpec, simulate_step_breakdown
 from hf_decentral.job.planner.job import Job
 from hf_decentral.job.planner.launch_file import format_launch_file
 from hf_decentral.job.planner.measured import read_cluster_file, write_cluster_file
-from hf_decentral.job.planner.planning import Recommendation, choose_automatic, predict_stream
+from hf_decentral.job.planner.planning import (
+    Recommendation,
+    choose_automatic,
+    predict_stream,
+    recommend_strategy,
+)
 from hf_decentral.job.planner.predict import predict_step_time
 from hf_decentral.job.planner.scaling import SCALING_TOPOLOGIES, predict_scaling
 from hf_decentral.sync.chooser.ranking import TIE_RATIO
@@ -262,20 +267,10 @@ def test_choose_is_the_best_decentralized_row_and_pure():
         assert row.speedup_over_allreduce == choice.speedup_over_allreduce
         others = [r for r in result.values() if r.topology not in ("allreduce", "auto")]
         others = [r for r in others if not r.mark and not r.is_streamed]
-        assert row.loss_adjusted_step_seconds <= TIE_RATIO * min(r.loss_adjusted_step_seconds for r in others)
+        assert row.loss_adjusted_step_seconds <= 1.05 * min(r.loss_adjusted_step_seconds for r in others)
         assert f"{1000 * row.step_seconds:,.4g} ms" in choice.why
         saved = result["allreduce", "plain"].step_seconds
         assert f"{1000 * saved:,.4g} ms" in choice.why
-
-
-def test_choose_may_pick_quantized_all_reduce_if_allowed():
-    measured = cluster(link="500mbit", codings=CODINGS)
-    assert recommend_strategy(measured).topology != "allreduce"
-    coded = recommend_strategy(measured, allreduce=True)
-    assert (coded.topology, coded.codec) == ("allreduce", "int4")
-    assert recommend_strategy(measured, allreduce=True, averagings=["int8"]).codec == "int8"
-    stay = recommend_strategy(cluster(link="400gbit", latency=1e-6), allreduce=True)
-    assert (stay.topology, stay.codec, stay.speedup_over_allreduce) == ("allreduce", "plain", 1)
 
 
 def test_choose_among_some():

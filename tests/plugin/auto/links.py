@@ -6,7 +6,7 @@ from unittest.mock import patch
 from hf_decentral.plugin import lifecycle, sharding_choice
 from hf_decentral.plugin.method_switch import MethodSwitch
 from hf_decentral.sync.allreduce.choice import FormatChooser
-from hf_decentral.sync.allreduce.step_model import StepTimer, TimedStep
+from hf_decentral.sync.chooser.step_timer import StepTimer, TimedStep
 from hf_decentral.sync.transport.link_test import LinkBandwidth
 
 STEP_SECONDS = 100.0  # beside which the real work of a format is nothing

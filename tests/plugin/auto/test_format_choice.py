@@ -18,8 +18,10 @@ from hf_decentral.job.checkpoint.folder import read_manifest
 from hf_decentral.job.config.sources import resolve_settings
 from hf_decentral.sync.allreduce import step_model
 from hf_decentral.sync.allreduce.choice import RunConditions
-from hf_decentral.sync.allreduce.step_model import StepTimer, TimedStep, predict_step_seconds
+from hf_decentral.sync.allreduce.step_model import predict_step_seconds
+from hf_decentral.sync.chooser import step_timer
 from hf_decentral.sync.chooser.ranking import Cost, choose_method
+from hf_decentral.sync.chooser.step_timer import StepTimer, TimedStep
 from hf_decentral.sync.codecs.gradients.tiles import split_gradients_into_chunks
 from tests.job.elastic import hosts as elastic_hosts
 from tests.job.elastic.launched import as_launched, meet
@@ -113,7 +115,7 @@ LINKS = {
 
 def choose_on_links(rank, hosts, kinds):
     now, choices = 0.0, []
-    step_model.read_clock_after_device_sync = lambda device: now
+    step_model.read_clock_after_device_sync = step_timer.read_clock_after_device_sync = lambda device: now
     gradients = [noise(step, len(hosts), SIDE, SIDE) for step in range(6)]
     for kind in kinds:
         mean, average = make_caller(kind, "auto", hosts)

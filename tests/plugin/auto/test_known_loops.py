@@ -18,7 +18,7 @@ from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments
 from hf_decentral.errors import CheckpointError
 from hf_decentral.plugin.report.auto_lines import describe_choice
 from hf_decentral.script_patches.loop import UnmodifiedScriptPlugin
-from hf_decentral.sync.allreduce.step_model import StepTimer, TimedStep
+from hf_decentral.sync.chooser.step_timer import StepTimer, TimedStep
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.transport.script_totals import script_collectives
 from hf_decentral.trainer.checkpoints.write.disk_space import estimate_checkpoint_bytes

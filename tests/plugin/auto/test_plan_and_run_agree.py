@@ -148,9 +148,10 @@ def test_a_run_advises_fewer_than_4_bits_only_for_a_job_that_auto_would_send_so(
 
 
 @pytest.mark.parametrize(
-    ("bits", "stream_ratio", "expected"), [(25, 1.02, "stream"), (25, 1.05, "bf16"), (100, 1.02, "plain")]
+    ("bits", "stream_ratio", "expected"),
+    [(100, 1.02, "plain"), (25, 1.02, "bf16"), (14, 1.1, "bf16"), (14, 1.02, "stream"), (8, 1.1, "stream")],
 )
-def test_a_near_tie_on_a_slow_link_keeps_the_checkpoint_after_a_failure(caplog, bits, stream_ratio, expected):
+def test_gossip_takes_more_steps_only_for_a_clear_gain(caplog, bits, stream_ratio, expected):
     ratios = {"gossip+plain": 1.0, "gossip+bf16": 1.0, "gossip": stream_ratio}
     chosen = recommend_gossip(replace(describe_twice(2, bits)[1], given_ratios=ratios))
     assert chosen.codec.startswith(expected)

@@ -8,7 +8,8 @@ from torch import nn
 
 from hf_decentral import DecentralizedPlugin
 from hf_decentral.plugin import lifecycle
-from hf_decentral.sync.allreduce import mean, step_model
+from hf_decentral.sync.allreduce import mean
+from hf_decentral.sync.chooser import step_timer
 from hf_decentral.sync.codecs.gradients.formats import is_quantized
 from hf_decentral.sync.transport.link_test import LinkBandwidth
 from tests.plugin import loops
@@ -16,12 +17,12 @@ from tests.processes import run
 
 pytestmark = pytest.mark.processes
 # The first step warms up, and the third also evaluates. Worker 1 is the slower one.
-PASS_SECONDS = [[5000, 100, 900, 100, 100, 100, 100], [5000, 300, 900, 300, 300, 300, 300]]
+PASS_SECONDS = [[5000, 100, 900, *[100] * 8], [5000, 300, 900, *[300] * 8]]
 
 
-def choose(rank, sending_seconds):
+def train(rank, sending_seconds, **settings):
     skipped = [0.0]
-    read_real_clock = step_model.read_clock_after_device_sync
+    read_real_clock = step_timer.read_clock_after_device_sync
 
     def read_clock(device):
         return read_real_clock(device) + skipped[0]
@@ -30,12 +31,12 @@ def choose(rank, sending_seconds):
         return LinkBandwidth(8 * model_bytes / sending_seconds, False)
 
     with (
-        patch.object(step_model, "read_clock_after_device_sync", read_clock),
+        patch.object(step_timer, "read_clock_after_device_sync", read_clock),
         patch.object(mean, "read_clock_after_device_sync", read_clock),
         patch.object(lifecycle, "measure_link_bandwidth", measure),
     ):
         accelerator = loops.accelerator()
-        plugin = DecentralizedPlugin(method="auto", hosts=(1, 1)).attach(accelerator)
+        plugin = DecentralizedPlugin(hosts=(1, 1), **settings).attach(accelerator)
         model = nn.Linear(256, 256)
         model, optimizer = accelerator.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1))
         for seconds in PASS_SECONDS[rank]:
@@ -44,11 +45,15 @@ def choose(rank, sending_seconds):
             accelerator.backward(loss)
             optimizer.step()
             optimizer.zero_grad()
-    return plugin.handler.state.choice
+    return plugin
 
 
 def choose_on_two_links(rank):
-    return choose(rank, sending_seconds=3), choose(rank, sending_seconds=600)
+    return tuple(train(rank, seconds, method="auto").handler.state.choice for seconds in (3, 600))
+
+
+def choose_topology_on_two_links(rank):
+    return [train(rank, seconds, topology="auto").auto.chosen for seconds in (3, 6000)]
 
 
 def test_the_choice_rests_on_the_slowest_workers_undisturbed_step():
@@ -58,3 +63,10 @@ def test_the_choice_rests_on_the_slowest_workers_undisturbed_step():
     for choice, sending_seconds in ((fast, 3), (slow, 600)):
         assert choice.compute_seconds == pytest.approx(300, rel=0.02)
         assert choice.stock_seconds == pytest.approx(300 + sending_seconds, rel=0.02)
+
+
+def test_the_topology_is_chosen_from_the_same_step():
+    (fast, slow), other_worker = run(2, choose_topology_on_two_links)
+    assert [fast, slow] == other_worker
+    assert fast.averaging == "plain" and slow.averaging.startswith("stream(")
+    assert "a step takes 300 s" in fast.why and "a step takes 300 s" in slow.why

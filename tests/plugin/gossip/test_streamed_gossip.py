@@ -10,12 +10,12 @@ from torch import nn
 from hf_decentral.errors import SettingsError
 from hf_decentral.job.config.sources import default_to_all_reduce, default_to_auto_topology, resolve_settings
 from hf_decentral.job.planner.stream import count_model_payload_bytes, format_stream
-from hf_decentral.plugin import trial
 from hf_decentral.plugin.elastic import make_elastic_handler
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.plugin.sync_config import build_sync_config
 from hf_decentral.plugin.trial import TRIAL_STEPS
 from hf_decentral.script_patches.loop import UnmodifiedScriptPlugin
+from hf_decentral.sync.chooser import step_timer
 from hf_decentral.sync.gossip.bucket import BucketTransfer
 from tests.plugin.loops import Run, accelerator, same
 from tests.plugin.report.loops import listen
@@ -109,7 +109,7 @@ def _evaluate_slowly_after_each_step(rank):
     """On a modelled clock, a step takes 1 s and the weights 30 s, which evaluations would seem to hide."""
     elapsed = []
     for link, topology in ((8 * 4 * 41 * 40 / 30, "complete"), (FAST, "aer")):
-        with launched(link), patch.object(trial, "read_clock_after_device_sync", lambda _: sum(elapsed)):
+        with launched(link), patch.object(step_timer, "read_clock_after_device_sync", lambda _: sum(elapsed)):
             plugin = DecentralizedPlugin(hosts="1,1")
             plugin.settings = default_to_auto_topology(plugin.settings)
             pairs = _prepare(plugin)

@@ -5,7 +5,8 @@ from unittest.mock import patch
 import pytest
 import torch
 
-from hf_decentral.plugin.trial import TRIAL_STEPS, StepTimingTrial
+from hf_decentral.plugin.trial import TRIAL_STEPS
+from hf_decentral.sync.chooser.step_timer import StepTimer, TimedStep
 from tests.processes import run
 from tests.streamed import launched
 from tests.trainer.runs import shallow_trainer, weights
@@ -14,7 +15,7 @@ STEP_SECONDS = 10.0  # so long that the measured codecs change nothing
 RUN = {"optim": "accumadam", "max_steps": TRIAL_STEPS + 5, "topology": None}
 
 
-@patch.object(StepTimingTrial, "step_seconds", STEP_SECONDS)
+@patch.object(StepTimer, "estimate_average_step", lambda *_: TimedStep(STEP_SECONDS, {}))
 def train_and_resume(rank, folder, gpus):
     link = 18 * weights(shallow_trainer(folder).model).numel() / STEP_SECONDS
     saved, how = f"{folder}/checkpoint-{TRIAL_STEPS + 3}", RUN | {"hosts": f"{gpus},{gpus}"}

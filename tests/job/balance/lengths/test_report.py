@@ -10,7 +10,7 @@ import torch
 from hf_decentral.job.balance import reader
 from hf_decentral.plugin.report.fastest import Baselines
 from hf_decentral.plugin.report.gain import describe_doubt, describe_padding
-from hf_decentral.sync.allreduce.step_model import StepTimer, TimedStep
+from hf_decentral.sync.chooser.step_timer import StepTimer, TimedStep
 from hf_decentral.sync.handlers import job_clock
 from hf_decentral.sync.handlers.job_clock import JobClock, Lap, estimate_pass_seconds
 from hf_decentral.sync.handlers.state import Shares
