@@ -41,7 +41,7 @@ from transformers import logging
 from benchmarks.auto_job import HELD_OUT
 from benchmarks.small_tasks import add_adapter, load_causal_task
 from hf_decentral.errors import LaunchError, exit_without_traceback
-from hf_decentral.startup import build_reexec_arguments
+from hf_decentral.hook.restart import build_reexec_arguments
 from hf_decentral.tools.bench.launch import exit_on_signals
 from hf_decentral.tools.bench.namespaces import NamespaceHosts, check_namespace_requirements
 from hf_decentral.utils.files import write_json

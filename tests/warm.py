@@ -52,7 +52,7 @@ from typing import Any
 
 import psutil
 
-from hf_decentral import startup
+from hf_decentral.hook import launcher, restart
 from hf_decentral.utils import network
 from hf_decentral.utils.patching import Overlay
 from tests import heap
@@ -262,7 +262,7 @@ def find_fork(program: int) -> psutil.Process | None:
 def _show_families() -> None:
     """Have psutil and the start-up hook see a fork and its children below the program that was started."""
     linux = psutil._pslinux
-    parent, parents, read_parent = linux.Process.ppid, psutil._ppid_map, startup._read_parent_pid
+    parent, parents, read_parent = linux.Process.ppid, psutil._ppid_map, launcher._read_parent_pid
 
     def ppid(self: Any) -> int:
         above = parent(self)
@@ -283,7 +283,7 @@ def _show_families() -> None:
 
     below = psutil.Process.children
     linux.Process.ppid, psutil._ppid_map, psutil.Process.children = ppid, ppid_map, children
-    startup._read_parent_pid = lambda pid: _stand_in(pid) or _stand_in(above := read_parent(pid)) or above
+    launcher._read_parent_pid = lambda pid: _stand_in(pid) or _stand_in(above := read_parent(pid)) or above
 
 
 # --- the server ---
@@ -584,7 +584,7 @@ def _become(request: Any, files: list[int]) -> list[str]:
     sys.executable = PYTHON
     multiprocessing.set_executable(PYTHON)
     np.random.seed()  # Python's own generator does this by itself
-    words = startup.build_reexec_arguments(words) or words  # what the start-up hook does in a new process
+    words = restart.build_reexec_arguments(words) or words  # what the start-up hook does in a new process
     if any("hf_decentral" in word for word in words):
         network.configure_socket_ifname()  # what importing the package does in a new process
     flags, words = _flags(words)

@@ -14,12 +14,13 @@ import typer
 
 from hf_decentral.cli.app import add_command
 from hf_decentral.errors import SettingsError, out_of_range_error
+from hf_decentral.hook.command import find_optim_flag
+from hf_decentral.hook.launcher import find_default_launcher_config
 from hf_decentral.job.config.launch_file import read_launch_file
 from hf_decentral.job.config.options import option
 from hf_decentral.job.planner.units import format_link_rate, normalize_bit_rate_flag
 from hf_decentral.launch.slurm.job import SlurmJob
 from hf_decentral.script_patches.lookup import check_script_exists, find_runnable_module_spec
-from hf_decentral.startup import find_default_launcher_config, find_optim_flag
 from hf_decentral.tools.bench.compare_methods import DEFAULT_METHODS, FEWEST_STEPS, parse_methods, say
 from hf_decentral.tools.bench.cores import list_cores
 from hf_decentral.tools.bench.launch import exit_on_signals

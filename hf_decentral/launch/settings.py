@@ -10,8 +10,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from hf_decentral.errors import SettingsError
+from hf_decentral.hook.command import find_optim_flag
 from hf_decentral.launch.messages import ScriptDescription
-from hf_decentral.startup import find_optim_flag
 
 FILES = ("cluster", "write_cluster")
 """Settings that are paths. No machine takes these from another."""

@@ -7,9 +7,9 @@ import os
 import torch
 from accelerate.utils import is_torch_xla_available, parse_flag_from_env
 
+from hf_decentral.hook.launcher import find_launcher_config
 from hf_decentral.job.config.launch_file import read_launch_file
 from hf_decentral.plugin import launch
-from hf_decentral.startup import find_launcher_config
 from hf_decentral.utils.gpus import check_gpus_are_usable
 from hf_decentral.utils.log import warn_once
 

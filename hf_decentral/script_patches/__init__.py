@@ -32,6 +32,8 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 from hf_decentral.errors import exit_without_traceback
+from hf_decentral.hook.command import find_optim_flag
+from hf_decentral.hook.marker import WorkerMarker, mark_as_training_process, mark_worker
 from hf_decentral.script_patches.deferred import call_after_import, call_when_imports_settle
 from hf_decentral.script_patches.failure import record_failure
 from hf_decentral.script_patches.lookup import check_script_exists, find_runnable_module_spec
@@ -39,7 +41,6 @@ from hf_decentral.script_patches.methods import Method, replace_method
 from hf_decentral.script_patches.outputs import declare_saved_paths
 from hf_decentral.script_patches.process_groups import patch_process_groups
 from hf_decentral.script_patches.trainer_classes import patch_trainer_classes
-from hf_decentral.startup import WorkerMarker, find_optim_flag, mark_as_training_process, mark_worker
 
 if TYPE_CHECKING:
     from hf_decentral.script_patches.patches import ScriptPatches

@@ -21,6 +21,7 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from hf_decentral.errors import CheckpointError, LaunchError
+from hf_decentral.hook.marker import mark_as_training_process
 from hf_decentral.job.checkpoint.folder import read_manifest
 from hf_decentral.job.config.settings import Settings, get_settings_from_flags
 from hf_decentral.job.config.sources import (
@@ -47,7 +48,6 @@ from hf_decentral.script_patches.loop import UnmodifiedScriptPlugin
 from hf_decentral.script_patches.methods import Method, replace_method
 from hf_decentral.script_patches.plain_loop import PlainDDPLoopPatches
 from hf_decentral.script_patches.zero import EarlyZeroGroups, follow_config_optimizer, keep_accumadam
-from hf_decentral.startup import mark_as_training_process
 from hf_decentral.sync.codecs.gradients.formats import PLAIN
 from hf_decentral.sync.gossip.registry import list_gossip_handles
 from hf_decentral.sync.replicas.parameters import get_params

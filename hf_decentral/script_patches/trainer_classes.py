@@ -13,9 +13,9 @@ from functools import partial, update_wrapper, wraps
 from types import ModuleType
 from typing import Any
 
+from hf_decentral.hook.command import find_optim_flag
 from hf_decentral.script_patches.deferred import call_after_import, call_when_imports_settle
 from hf_decentral.script_patches.methods import Method, replace_method
-from hf_decentral.startup import find_optim_flag
 from hf_decentral.utils.patch_list import check_trainer_version, is_trainer_supported
 
 

@@ -17,6 +17,7 @@ from transformers import Seq2SeqTrainingArguments, TrainingArguments
 from transformers.training_args import OptimizerNames
 
 from hf_decentral.errors import SettingsError, unknown_name_error
+from hf_decentral.hook.marker import is_script_patched
 from hf_decentral.job.config.options import option
 from hf_decentral.job.config.settings import SettingFlags, Settings, get_settings_from_flags
 from hf_decentral.job.config.sources import (
@@ -37,7 +38,6 @@ from hf_decentral.optimizers import (
 from hf_decentral.plugin.backend_choice import check_nodes_before_model_loads
 from hf_decentral.plugin.devices import should_use_cpu
 from hf_decentral.plugin.plugin import DecentralizedPlugin
-from hf_decentral.startup import is_script_patched
 from hf_decentral.utils.log import print_notice_once, warn_once
 
 STOCK_OPTIMIZERS = tuple(name.value for name in OptimizerNames)

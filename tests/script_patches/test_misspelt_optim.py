@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from hf_decentral import startup
+from hf_decentral.hook import restart
 from tests.scripts.launches import environment
 
 
@@ -22,7 +22,7 @@ from tests.scripts.launches import environment
     ],
 )
 def test_only_a_misspelt_optimizer_gets_a_hint(given, meant):
-    hint = startup.describe_misspelt_optim(["train.py", "--optim", given])
+    hint = restart.describe_misspelt_optim(["train.py", "--optim", given])
     assert hint.endswith(f"Did you mean {meant}?\n") if meant else not hint
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from hf_decentral import startup
+from hf_decentral.hook import marker, restart
 from tests.plugin.deepspeed.launches import find_free_port
 from tests.scripts.launches import environment
 from tests.warm import PYTHON
@@ -76,23 +76,23 @@ def test_only_a_script_with_a_stock_trainer_is_restarted(variables, words, files
         Path(name).parent.mkdir(exist_ok=True)
         Path(name).write_text(source)
     expected = ["-m", "hf_decentral.run", *words.split()] if is_restarted else None
-    assert startup.build_reexec_arguments(words.split()) == expected
+    assert restart.build_reexec_arguments(words.split()) == expected
     assert "HF_DECENTRAL_RUNNING" not in variables
 
 
 def test_a_child_of_the_training_process_is_left_alone(variables, monkeypatch):
     Path("score.py").write_text(STOCK)
-    startup.mark_worker({})
-    startup.mark_as_training_process(True)
+    marker.mark_worker({})
+    marker.mark_as_training_process(True)
     monkeypatch.setattr(os, "getpid", os.getppid)
-    assert startup.build_reexec_arguments(["score.py"]) is None and not startup._may_ignore_resume_request()
+    assert restart.build_reexec_arguments(["score.py"]) is None and not restart._may_ignore_resume_request()
 
 
 def test_deepspeeds_launcher_passes_the_variable_to_other_nodes(variables):
     Path("train.py").write_text(STOCK)
-    startup.build_reexec_arguments(["deepspeed", "train.py"])
+    restart.build_reexec_arguments(["deepspeed", "train.py"])
     del variables["HF_DECENTRAL_RESUME"]  # pdsh forwards only some prefixes
-    assert startup.build_reexec_arguments(["train.py"]) and variables["HF_DECENTRAL_RESUME"] == "auto"
+    assert restart.build_reexec_arguments(["train.py"]) and variables["HF_DECENTRAL_RESUME"] == "auto"
 
 
 def launch(folder, *words, **variables):

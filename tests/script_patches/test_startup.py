@@ -12,8 +12,8 @@ import pytest
 import torch
 from accelerate.commands.launch import launch_command_parser
 
-from hf_decentral import startup
 from hf_decentral.errors import SettingsError
+from hf_decentral.hook import launcher, marker, restart
 from hf_decentral.job.config.sources import read_raw_settings_with_sources
 from tests.scripts.launches import CONFIGS, ROOT, accelerate, environment, torchrun
 
@@ -46,7 +46,7 @@ def worker(monkeypatch, tmp_path):
     ],
 )
 def test_command_lines(worker, words, expected):
-    assert startup.build_reexec_arguments(words.split()) == (
+    assert restart.build_reexec_arguments(words.split()) == (
         expected and expected.replace("RUN", " ".join(RUN)).split()
     )
 
@@ -64,7 +64,7 @@ def test_it_leaves_other_processes_alone(worker, change):
     worker.update(change)
     if worker["LOCAL_RANK"] is None:
         del worker["LOCAL_RANK"]
-    assert startup.build_reexec_arguments(["train.py"]) is None
+    assert restart.build_reexec_arguments(["train.py"]) is None
 
 
 @pytest.mark.parametrize(
@@ -88,10 +88,10 @@ def test_the_optimizers_flag_needs_no_launcher_and_no_setting(worker, words, sou
     worker.clear()
     Path("train.py").write_text(source)
     Path("deepspeed").touch()
-    assert startup.build_reexec_arguments(words.split()) == ([*RUN, *words.split()] if redirected else None)
+    assert restart.build_reexec_arguments(words.split()) == ([*RUN, *words.split()] if redirected else None)
     assert not worker
     worker["HF_DECENTRAL_AUTORUN"] = "0"
-    assert startup.build_reexec_arguments(words.split()) is None
+    assert restart.build_reexec_arguments(words.split()) is None
 
 
 @pytest.mark.ci_cells("torchrun")
@@ -117,30 +117,30 @@ def test_a_script_that_only_passes_the_flag_on_gets_no_warning(tmp_path):
 @pytest.mark.parametrize("name", ["TOPLOGY", "AVERAGE", "ALGO", "OPTIMIZER"])
 def test_a_misspelt_variable_reaches_the_reader_of_settings(worker, name):
     worker.update({"DECENTRAL_AVERAGING": "", f"DECENTRAL_{name}": "x"})
-    assert startup.build_reexec_arguments(["train.py"]) == [*RUN, "train.py"]
+    assert restart.build_reexec_arguments(["train.py"]) == [*RUN, "train.py"]
     with pytest.raises(SettingsError, match=name.lower()):
         read_raw_settings_with_sources()
 
 
 def test_a_workers_children_are_left_alone_unless_they_are_workers(worker, monkeypatch):
     Path("helper.py").touch()
-    startup.mark_worker({})
-    assert startup.build_reexec_arguments(["."]) is None
-    startup.mark_as_training_process(True)
-    assert startup.build_reexec_arguments(["helper.py"]) == [*RUN, "helper.py"]  # an exec keeps the pid
+    marker.mark_worker({})
+    assert restart.build_reexec_arguments(["."]) is None
+    marker.mark_as_training_process(True)
+    assert restart.build_reexec_arguments(["helper.py"]) == [*RUN, "helper.py"]  # an exec keeps the pid
     monkeypatch.setattr(os, "getpid", os.getppid)
-    assert startup.build_reexec_arguments(["helper.py"]) is None
+    assert restart.build_reexec_arguments(["helper.py"]) is None
     worker["LOCAL_RANK"] = "2"
-    assert startup.build_reexec_arguments(["train.py"]) == [*RUN, "train.py"]
+    assert restart.build_reexec_arguments(["train.py"]) == [*RUN, "train.py"]
 
 
 def test_workers_of_a_script_that_ran_without_the_hook_stay_like_it(worker, monkeypatch, capsys):
     del worker["TORCHELASTIC_RUN_ID"]
-    monkeypatch.setattr(startup, "_list_parent_commands", lambda: [(["python", "train.py"], Path())])
-    assert startup.build_reexec_arguments(["/home/me/train.py"]) is None
+    monkeypatch.setattr(launcher, "list_parent_commands", lambda: [(["python", "train.py"], Path())])
+    assert restart.build_reexec_arguments(["/home/me/train.py"]) is None
     assert "python -m hf_decentral.run" in capsys.readouterr().err
-    monkeypatch.setattr(startup, "_list_parent_commands", lambda: [(["python", *RUN, "train.py"], Path())])
-    assert startup.build_reexec_arguments(["/home/me/train.py"]) is not None
+    monkeypatch.setattr(launcher, "list_parent_commands", lambda: [(["python", *RUN, "train.py"], Path())])
+    assert restart.build_reexec_arguments(["/home/me/train.py"]) is not None
 
 
 @pytest.mark.parametrize(
@@ -156,9 +156,9 @@ def test_workers_of_a_script_that_ran_without_the_hook_stay_like_it(worker, monk
 )
 def test_a_script_that_sets_itself_up_is_not_patched(worker, source, redirected):
     Path("train.py").write_text(source)
-    assert (startup.build_reexec_arguments(["train.py"]) is not None) == redirected
+    assert (restart.build_reexec_arguments(["train.py"]) is not None) == redirected
     worker["DECENTRAL_OPTIM"] = "accumadam"  # only the patches apply it
-    assert startup.build_reexec_arguments(["train.py"]) is not None
+    assert restart.build_reexec_arguments(["train.py"]) is not None
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
@@ -183,7 +183,7 @@ def test_a_script_that_sets_itself_up_is_not_patched(worker, source, redirected)
 def test_files_that_name_a_way_to_synchronize(worker, text, named, encoding):
     Path("launch.yaml").write_text(text, encoding=encoding)
     worker.update(DECENTRAL_AVERAGING="", DECENTRAL_CONFIG="launch.yaml")
-    assert (startup.build_reexec_arguments(["train.py"]) is not None) == named
+    assert (restart.build_reexec_arguments(["train.py"]) is not None) == named
 
 
 @pytest.mark.parametrize("method", ["auto", "gossip"])
@@ -194,24 +194,24 @@ def test_a_method_restarts_a_script_that_sets_itself_up_only_for_its_optimizer(w
     for source in ({"DECENTRAL_METHOD": method}, {"DECENTRAL_CONFIG": "launch.yaml"}):
         worker.clear()
         worker.update(WORKER | {"DECENTRAL_AVERAGING": ""} | source)
-        assert startup.build_reexec_arguments(["stock.py"]) == [*RUN, "stock.py"]
-        assert (startup.build_reexec_arguments(["ours.py"]) is not None) == (method == "gossip")
+        assert restart.build_reexec_arguments(["stock.py"]) == [*RUN, "stock.py"]
+        assert (restart.build_reexec_arguments(["ours.py"]) is not None) == (method == "gossip")
 
 
 def test_it_knows_the_switches_of_accelerate(tmp_path):
     switches = {flag for a in launch_command_parser()._actions if a.nargs == 0 for flag in a.option_strings}
     for switch in (*switches, "--use_xpu"):  # the last is of accelerate 1.11
         assert (
-            startup._find_config_file([switch, "--config_file", "a.yaml", "b.py"], tmp_path)
+            launcher._find_config_file([switch, "--config_file", "a.yaml", "b.py"], tmp_path)
             == tmp_path / "a.yaml"
         )
 
 
 def test_the_launch_file_of_trl(tmp_path):
-    flags = startup._extract_launcher_flags(
+    flags = launcher.extract_launcher_flags(
         ["python", "/venv/bin/trl", "sft", "--accelerate_config", "a.yaml"]
     )
-    assert startup._find_config_file(flags, tmp_path) == tmp_path / "a.yaml"
+    assert launcher._find_config_file(flags, tmp_path) == tmp_path / "a.yaml"
 
 
 MODULES = "import json, sys; print(json.dumps([name for name in sys.modules if 'decentral' in name]))"

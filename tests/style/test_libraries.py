@@ -13,7 +13,7 @@ ADAPTERS = (
     "job/checkpoint/convert/",  # for both libraries' files, where no backend runs
 )
 # These plan or start jobs, and hold no model.
-OUTSIDE_TRAINING = ("cli/", "job/planner/", "launch/", "startup", "tools/")
+OUTSIDE_TRAINING = ("cli/", "job/planner/", "launch/", "hook/", "tools/")
 # A library's name, its kind of tensor, or an object that only it has. What a backend declares does not count.
 SIGNS = re.compile(
     r"fsdp|deepspeed|zero_groups|distributed_type|sharding_backend|flat_optimizer|flat_weights"

@@ -14,6 +14,9 @@ from pathlib import Path
 from typing import Any
 
 from hf_decentral.errors import unknown_name_error
+from hf_decentral.hook.command import find_optim_flag
+from hf_decentral.hook.launcher import find_launcher_config
+from hf_decentral.hook.marker import is_script_patched
 from hf_decentral.job.config.hosts import has_several_machines
 from hf_decentral.job.config.launch_file import OPTIM, PREFIX, read_settings_from_file
 from hf_decentral.job.config.methods import (
@@ -28,7 +31,6 @@ from hf_decentral.job.config.reconcile import drop_gossip_settings, resolve_inte
 from hf_decentral.job.config.settings import NAMES, Settings, parse_setting
 from hf_decentral.job.config.strategy import ALLREDUCE, AUTO, GOSSIP
 from hf_decentral.job.config.variables import get_setting_variable
-from hf_decentral.startup import find_launcher_config, find_optim_flag, is_script_patched
 from hf_decentral.sync.codecs.gradients.formats import PLAIN, check_all_reduce_averaging
 from hf_decentral.utils.log import warn_once
 

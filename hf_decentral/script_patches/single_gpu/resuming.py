@@ -14,8 +14,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from hf_decentral.hook.command import parse_python_command
 from hf_decentral.script_patches.methods import Method, replace_function
-from hf_decentral.startup import parse_python_command
 from hf_decentral.utils.launched import RANDOM_SEED_VARIABLE, RESTARTED_VARIABLE
 from hf_decentral.utils.log import PREFIX, print_status, warn_once
 

@@ -13,11 +13,11 @@ import threading
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from hf_decentral.hook.command import parse_python_command
 from hf_decentral.job.config.script_seed import HASH_SEED, choose_script_seed
 from hf_decentral.script_patches.deferred import call_after_import
 from hf_decentral.script_patches.flags import read_launch_settings
 from hf_decentral.script_patches.methods import Method, replace_function
-from hf_decentral.startup import parse_python_command
 from hf_decentral.utils.launched import RANDOM_SEED_VARIABLE
 from hf_decentral.utils.log import warn_once
 

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 import yaml
 
-from hf_decentral import startup
 from hf_decentral.errors import SettingsError
+from hf_decentral.hook import launcher
 from hf_decentral.job.config import sources as config_sources
 from hf_decentral.job.config.hosts import (
     assign_workers_to_hosts,
@@ -184,21 +184,21 @@ def test_a_single_number_is_that_of_hosts() -> None:
     ],
 )
 def test_the_launchers_command_line(words: list[str], tmp_path: Path) -> None:
-    flags = startup._extract_launcher_flags(words)
-    assert flags and startup._find_config_file(flags, tmp_path) == tmp_path / "x.yaml"
+    flags = launcher.extract_launcher_flags(words)
+    assert flags and launcher._find_config_file(flags, tmp_path) == tmp_path / "x.yaml"
 
 
 @pytest.mark.parametrize("script", [["-m", "pkg.train"], ["train.py"], ["--num_processes", "2", "train"]])
 def test_the_scripts_own_config_file_is_not_the_launchers(script: list[str], tmp_path: Path) -> None:
     own = [*script, "--config_file", "mine.yaml"]
-    assert startup._find_config_file(own, tmp_path) != tmp_path / "mine.yaml"
+    assert launcher._find_config_file(own, tmp_path) != tmp_path / "mine.yaml"
 
 
 @pytest.mark.parametrize(
     "words", [["python", "train.py"], ["torchrun", "train.py"], ["accelerate", "config"], []]
 )
 def test_other_parents_are_no_launcher(words: list[str]) -> None:
-    assert startup._extract_launcher_flags(words) is None
+    assert launcher.extract_launcher_flags(words) is None
 
 
 def test_the_size_of_a_bucket() -> None:
