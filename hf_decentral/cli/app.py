@@ -1,4 +1,4 @@
-"""Build the typer application. Each verb is a module with a dataclass of the same name.
+"""Build the typer application. Each verb is a dataclass, in the module of its name or in runs.py.
 
 The dataclass's docstring is the ``--help`` text, and ``run`` does the work. Slow imports belong inside
 ``run``, so that help and errors about typos appear at once.
@@ -105,11 +105,11 @@ def _subclass_without_help_metavar(command_class: type[Any]) -> Any:
     return type(command_class.__name__, (_HelpWithoutMetavarMixin, command_class), {})
 
 
-def add_command(app: typer.Typer, name: str, command: type[Any], usage: str = "", **settings: Any) -> None:
+def add_command(app: typer.Typer, name: str, command: type[Any], **settings: Any) -> None:
     """Register the dataclass ``command`` as the subcommand ``name``.
 
-    Fields without metadata get no flag. ``usage`` replaces typer's summary of the arguments, and
-    ``settings`` are passed to ``typer.Typer.command``.
+    Fields without metadata get no flag. The class's ``usage``, if it has one, replaces typer's summary of
+    the arguments. ``settings`` are passed to ``typer.Typer.command``.
     """
 
     def invoke(**values: Any) -> None:
@@ -124,6 +124,7 @@ def add_command(app: typer.Typer, name: str, command: type[Any], usage: str = ""
     parameters = [
         _field_to_typer_parameter(field, hints[field.name]) for field in fields(command) if field.metadata
     ]
+    usage = getattr(command, "usage", "")
     vars(invoke).update(command_class=command, usage=usage)  # for the manual's generated page of commands
     invoke.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
     # Unwrap each paragraph: typer wraps it to the terminal's width.
@@ -171,7 +172,7 @@ def build_app(subcommand: str = "") -> typer.Typer:
     app.callback()(_declare_global_flags)  # without a callback, a single verb would need no name
     needed_verbs = [subcommand] if subcommand in VERBS else VERBS
     for verb in needed_verbs:
-        module = import_module(f"hf_decentral.cli.{verb}")
+        module = import_module("hf_decentral.cli.runs" if verb in RUN_VERBS else f"hf_decentral.cli.{verb}")
         if hasattr(module, "register_command"):  # it has subcommands, or a parser of its own
             module.register_command(app)
         else:

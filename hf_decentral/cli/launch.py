@@ -208,6 +208,8 @@ class LaunchCommand:
     )
     attached: bool = option("Started by the first machine through ssh.", False, hidden=True)
 
+    usage = "[OPTIONS] SCRIPT [ARGS]"
+
     def run(self) -> None:
         """Start the training script on this machine, and exit with its status."""
         from hf_decentral.launch.job.launcher import launch
@@ -232,10 +234,4 @@ class LaunchCommand:
 
 def register_command(app: typer.Typer) -> None:
     """Register ``launch``; flags after the script's name belong to the script."""
-    add_command(
-        app,
-        "launch",
-        LaunchCommand,
-        "[OPTIONS] SCRIPT [ARGS]",
-        context_settings={"allow_interspersed_args": False},
-    )
+    add_command(app, "launch", LaunchCommand, context_settings={"allow_interspersed_args": False})

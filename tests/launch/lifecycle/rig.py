@@ -22,7 +22,8 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
-from hf_decentral.cli.status import register_command
+from hf_decentral.cli.app import add_command
+from hf_decentral.cli.runs import StatusCommand
 from hf_decentral.errors import LaunchError
 from hf_decentral.launch.job import control, launcher
 from hf_decentral.launch.job.cleaning import clean_machines
@@ -252,7 +253,7 @@ class Project:
 
     def forget(self, ids):
         """Type ``status --forget IDS``."""
-        register_command(app := typer.Typer())
+        add_command(app := typer.Typer(), "status", StatusCommand)
         with inside(self.path):
             return CliRunner().invoke(app, ["--forget", ids], catch_exceptions=False)
 
