@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import nullcontext
 from dataclasses import asdict, fields, replace
 from pathlib import Path
@@ -85,9 +85,21 @@ def simulate(
     problem = problems.build(problem, seed=seed) if isinstance(problem, str) else problem
     size = problem.batch if batch is None else batch
     every = max(1, steps // DEFAULT_POINTS) if record is None else record
-    _check_simulate_arguments({"workers": workers, "steps": steps, "batch": size, "record": every}, seed, nan)
+    counts = {"workers": workers, "steps": steps, "batch": size, "record": every, "seed": seed}
+    for name, value in counts.items():
+        least = 0 if name == "seed" else 1
+        if not isinstance(value, int) or value < least:
+            raise out_of_range_error(name, value, f"a whole number, {least} or more", "correct it")
+    if nan not in NAN:
+        raise unknown_name_error("NaN policy", nan, NAN)
     algorithm = _build_algorithm_with_overrides(algorithm, changes)
-    members = _build_membership_schedule(deaths, joins, workers, steps, algorithm)
+    members = Members(workers, deaths or {}, joins or {}) if deaths or joins else None
+    if members is not None and not algorithm.alone and members.change_times[-1] > steps:
+        raise SettingsError(
+            f"deaths or joins name step {members.change_times[-1]:g} of a run of {steps} steps",
+            f"expected steps up to {steps}: a later one has no effect",
+            "name an earlier step, or raise steps",
+        )
     hosts = None if cluster is None else cluster.hosts
     skip = nan == "skip"
     setup = SimulationSettings(
@@ -106,29 +118,24 @@ def _run_simulation(
     checkpoint_path: Path | None,
 ) -> SimulationResult:
     """Run a simulation to its last step and return its result; resume if ``checkpoint_path`` exists."""
-    checkpoint = (
-        None
-        if checkpoint_path is None
-        else SimulationCheckpoint(
-            checkpoint_path, _collect_run_identity(settings, steps, record_every, cluster)
-        )
-    )
-    state = None if checkpoint is None else checkpoint.load()
+    checkpoint = None
+    state = None
+    if checkpoint_path is not None:
+        identity = _collect_run_identity(settings, steps, record_every, cluster)
+        checkpoint = SimulationCheckpoint(checkpoint_path, identity)
+        state = checkpoint.load()
     if state is not None and "run" in state:
         return SimulationResult(
             **{**state["run"], "points": tuple(MetricsPoint(**point) for point in state["run"]["points"])}
         )
-    kind: type[LockstepSimulation] | type[AsyncSimulation] = (
-        AsyncSimulation if settings.algorithm.alone else LockstepSimulation
-    )
+    kind = AsyncSimulation if settings.algorithm.alone else LockstepSimulation
     simulation = kind(settings, None if state is None else state["simulation"]["chunk"], cluster)
     points: list[MetricsPoint] = []
     if state is not None:
         simulation.load_state_dict(state["simulation"])
         points = [MetricsPoint(**point) for point in state["points"]]
         del state
-    step_iterator = _step_and_yield_durations(simulation, steps, record_every, points)
-    seconds = _run_steps(simulation, step_iterator, points, progress, checkpoint)
+    seconds = _run_steps(simulation, steps, record_every, points, progress, checkpoint)
     run = SimulationResult(
         problem=settings.problem.name,
         algorithm=str(settings.algorithm),
@@ -150,23 +157,38 @@ def _run_simulation(
 
 def _run_steps(
     simulation: LockstepSimulation | AsyncSimulation,
-    step_iterator: Iterator[float],
+    steps: int,
+    record_every: int,
     points: list[MetricsPoint],
     progress: Callable[[int], None] | None,
     checkpoint: SimulationCheckpoint | None,
 ) -> list[float]:
-    """Take the remaining steps and return their durations; on Ctrl-C, write a checkpoint first."""
+    """Take the remaining steps and return their real seconds; on Ctrl-C, write a checkpoint first.
+
+    Every ``record_every`` steps, the run's metrics are appended to ``points``.
+    """
 
     def write() -> None:
         if checkpoint is not None:
             checkpoint.write({"simulation": simulation.state_dict(), "points": [*map(asdict, points)]})
 
-    seconds = []
+    seconds: list[float] = []
     immediate = nullcontext[Callable[[], None]](lambda: None)
     try:
         with immediate if checkpoint is None else defer_interrupt() as raise_if_interrupted:
-            for duration in step_iterator:
-                seconds.append(duration)
+            while True:
+                begun = perf_counter()
+                train_loss = simulation.compute_train_loss()
+                computed = perf_counter() - begun
+                step = simulation.done
+                # A run that was stopped after a measurement has it already.
+                if (step % record_every == 0 or step == steps) and not (points and points[-1].step == step):
+                    points.append(_measure(simulation, train_loss))
+                if step == steps:
+                    return seconds
+                begun = perf_counter()
+                simulation.step()
+                seconds.append(computed + perf_counter() - begun)
                 if progress is not None:
                     progress(simulation.done)
                 if checkpoint is not None and checkpoint.is_write_due:
@@ -176,50 +198,22 @@ def _run_steps(
         if simulation.between_steps:
             write()
         raise
-    return seconds
 
 
-def _step_and_yield_durations(
-    simulation: LockstepSimulation | AsyncSimulation,
-    steps: int,
-    record_every: int,
-    points: list[MetricsPoint],
-) -> Iterator[float]:
-    """Advance the simulation one step at a time, and yield the real seconds that each step took.
-
-    Every ``record_every`` steps, evaluate the run and append the metrics to ``points``.
-    """
-    while True:
-        begun = perf_counter()
-        train_loss = simulation.compute_train_loss()
-        computed = perf_counter() - begun
-        step = simulation.done
-        # A run that was stopped after a measurement has it already.
-        if (step % record_every == 0 or step == steps) and not (points and points[-1].step == step):
-            loss, accuracy = simulation.evaluate()
-            # The distance first: it waits for the messages in flight, whose bytes are then known.
-            distance = simulation.measure_consensus_distance()
-            sent = simulation.sent_bytes
-            clock = simulation.seconds
-            extra = _compute_live_worker_diagnostics(simulation) if simulation.setup.diagnostics else {}
-            points.append(MetricsPoint(step, train_loss, loss, accuracy, distance, sent, clock, **extra))
-        if step == steps:
-            return
-        begun = perf_counter()
-        simulation.step()
-        yield computed + perf_counter() - begun
-
-
-def _compute_live_worker_diagnostics(
-    simulation: LockstepSimulation | AsyncSimulation,
-) -> dict[str, float | None]:
+def _measure(simulation: LockstepSimulation | AsyncSimulation, train_loss: float) -> MetricsPoint:
     setup = simulation.setup
-    gradients = simulation.gradients
-    present = sorted(set(range(setup.workers)) - simulation.absent_workers)
-    x = {name: p.detach()[present] for name, p in simulation.params.items()}
-    return measure_consensus_error_effects(
-        gradients, x, gradients.draw_sample_indices(simulation.done)[present], setup.algorithm.lr
-    )
+    step = simulation.done
+    loss, accuracy = simulation.evaluate()
+    # The distance first: it waits for the messages in flight, whose bytes are then known.
+    distance = simulation.measure_consensus_distance()
+    sent = simulation.sent_bytes
+    effects = {}
+    if setup.diagnostics:
+        present = sorted(set(range(setup.workers)) - simulation.absent_workers)
+        x = {name: p.detach()[present] for name, p in simulation.params.items()}
+        samples = simulation.gradients.draw_sample_indices(step)[present]
+        effects = measure_consensus_error_effects(simulation.gradients, x, samples, setup.algorithm.lr)
+    return MetricsPoint(step, train_loss, loss, accuracy, distance, sent, simulation.seconds, **effects)
 
 
 def _build_algorithm_with_overrides(
@@ -239,31 +233,6 @@ def _build_algorithm_with_overrides(
     )
     lr = overrides.get("lr")
     return algorithm if lr is None else replace(algorithm, lr=lr)
-
-
-def _check_simulate_arguments(counts_by_name: dict[str, int], seed: int, nan_policy: str) -> None:
-    for name, value in {**counts_by_name, "seed": seed}.items():
-        least = 0 if name == "seed" else 1
-        if not isinstance(value, int) or value < least:
-            raise out_of_range_error(name, value, f"a whole number, {least} or more", "correct it")
-    if nan_policy not in NAN:
-        raise unknown_name_error("NaN policy", nan_policy, NAN)
-
-
-def _build_membership_schedule(
-    deaths: Times, joins: Times, workers: int, steps: int, algorithm: Algorithm
-) -> Members | None:
-    """Return the schedule by which workers leave (``deaths``) and join the run, or None if none do."""
-    if not deaths and not joins:
-        return None
-    members = Members(workers, deaths or {}, joins or {})
-    if not algorithm.alone and members.change_times[-1] > steps:
-        raise SettingsError(
-            f"deaths or joins name step {members.change_times[-1]:g} of a run of {steps} steps",
-            f"expected steps up to {steps}: a later one has no effect",
-            "name an earlier step, or raise steps",
-        )
-    return members
 
 
 def _collect_run_identity(
