@@ -56,11 +56,11 @@ from torch.utils._pytree import tree_leaves
 from transformers import HfArgumentParser, set_seed
 
 from hf_decentral.errors import LaunchError, exit_without_traceback
+from hf_decentral.job.config.flag_values import check_flag_minimums
 from hf_decentral.plugin import lifecycle
 from hf_decentral.sync.allreduce.reducer.wrapper import restore_torch_reducer
 from hf_decentral.sync.codecs.gradients import formats
 from hf_decentral.sync.transport import messages
-from hf_decentral.tools.experiments.recipe import check_minimums
 from hf_decentral.utils.files import make_console
 from hf_decentral.utils.launched import LaunchInfo
 
@@ -303,7 +303,7 @@ PARTS = {
 
 def main() -> None:
     (args,) = HfArgumentParser(Arguments).parse_args_into_dataclasses()
-    check_minimums(args, 1, ("rounds", "steps"))
+    check_flag_minimums(args, rounds=1, steps=1)
     processes = PartialState(cpu=not torch.cuda.is_available()).num_processes
     if processes % 2:
         raise LaunchError(

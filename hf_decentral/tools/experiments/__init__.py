@@ -19,13 +19,10 @@ from hf_decentral.utils.lazy import make_lazy_getattr
 
 if TYPE_CHECKING:
     from hf_decentral.job.config.options import option
-    from hf_decentral.job.config.settings import SettingFlags, get_settings_from_flags
     from hf_decentral.optimizers.table import resolve_optimizer_name
-    from hf_decentral.plugin.meter import ThroughputMeter
     from hf_decentral.tools.experiments.pretraining_flags import PretrainingFlags
     from hf_decentral.tools.experiments.pretraining_harness import PretrainingHarness
-    from hf_decentral.tools.experiments.recipe import check_minimums, parse_flags_and_recipe
-    from hf_decentral.tools.experiments.run_folder import RunFolder, get_hyperparameters
+    from hf_decentral.tools.experiments.recipe import parse_flags_and_recipe
     from hf_decentral.tools.experiments.translation_data import read_pairs
     from hf_decentral.tools.experiments.translation_flags import TranslationFlags
     from hf_decentral.tools.experiments.translation_harness import TranslationHarness
@@ -37,14 +34,8 @@ __all__ = [
     "MixedLengthBatchSampler",
     "PretrainingFlags",
     "PretrainingHarness",
-    "RunFolder",
-    "SettingFlags",
-    "ThroughputMeter",
     "TranslationFlags",
     "TranslationHarness",
-    "check_minimums",
-    "get_hyperparameters",
-    "get_settings_from_flags",
     "option",
     "parse_flags_and_recipe",
     "read_pairs",
@@ -58,14 +49,8 @@ __getattr__ = make_lazy_getattr(
         "MixedLengthBatchSampler": "hf_decentral.tools.text.batches",
         "PretrainingFlags": "pretraining_flags",
         "PretrainingHarness": "pretraining_harness",
-        "RunFolder": "run_folder",
-        "SettingFlags": "hf_decentral.job.config.settings",
-        "ThroughputMeter": "hf_decentral.plugin.meter",
         "TranslationFlags": "translation_flags",
         "TranslationHarness": "translation_harness",
-        "check_minimums": "recipe",
-        "get_hyperparameters": "run_folder",
-        "get_settings_from_flags": "hf_decentral.job.config.settings",
         "option": "hf_decentral.job.config.options",
         "parse_flags_and_recipe": "recipe",
         "read_pairs": "translation_data",

@@ -21,14 +21,11 @@ from typing import Any, NamedTuple, get_type_hints
 from ruamel.yaml import YAML, MappingNode, Node, ScalarNode, SequenceNode
 
 from hf_decentral.errors import SettingsError, out_of_range_error, unknown_name_error
-from hf_decentral.job.config.options import option
 from hf_decentral.job.config.settings import get_settings_from_flags
 from hf_decentral.job.config.sources import resolve_settings
 from hf_decentral.job.config.strategy import ALLREDUCE
 from hf_decentral.tools.experiments.catalog import drop_replaced_dataset, get_optimizer_family
 from hf_decentral.utils.files import parse_yaml, read_text
-
-__all__ = ["check_minimums", "option", "parse_flags_and_recipe"]
 
 logger = logging.getLogger(__name__)
 
@@ -141,16 +138,6 @@ def _make_unknown_name_error(kind: str, given: str, known: Sequence[str]) -> Set
                 f"did you mean {synonym!r}?",
             )
     return unknown_name_error(kind, given, known)
-
-
-def check_minimums(settings: object, smallest: int, names: Sequence[str]) -> None:
-    """Raise if one of the named settings is below ``smallest``; None is accepted."""
-    for name in names:
-        value = getattr(settings, name)
-        if value is not None and not value >= smallest:
-            number_kind = "a whole number" if isinstance(value, int) else "a number"
-            expected = f"{number_kind}, {smallest} or more"
-            raise out_of_range_error(f"--{name}", value, expected, "correct the flag or the recipe")
 
 
 def check_intervals(settings: object, intervals: Mapping[Interval, str]) -> None:

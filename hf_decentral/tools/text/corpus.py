@@ -24,9 +24,6 @@ import numpy as np
 from hf_decentral.errors import DataError
 from hf_decentral.tools.text import decoding, folders, hub, readers
 from hf_decentral.tools.text.columns import ColumnSelection, get_cell_text
-from hf_decentral.tools.text.hub import ALIASES, load_splits
-
-__all__ = ["ALIASES", "Corpus", "load_splits", "make_empty_dataset_error", "open_corpus"]
 
 TINY = Path(__file__).parent / "tiny" / "text.txt"
 # Beside files like these, CSV and JSON files are usually metadata, and are not read.
@@ -316,7 +313,7 @@ def _open_hub_corpus(
 ) -> Corpus:
     from datasets.distributed import split_dataset_by_node  # slow to import
 
-    splits = load_splits(name, config, streaming=streaming, revision=revision)
+    splits = hub.load_splits(name, config, streaming=streaming, revision=revision)
     part = "train" if "train" in splits else next(iter(splits))
     train = splits[part]
     held = next((splits[split] for split in HELD_OUT if split in splits), None)

@@ -28,8 +28,6 @@ from typing import Any
 
 from hf_decentral.errors import DataError, SettingsError, out_of_range_error, unknown_name_error
 
-__all__ = ["BleuScore", "bleu", "find_wordnet", "meteor"]
-
 logger = logging.getLogger(__name__)
 
 References = Sequence[str | Sequence[str]]

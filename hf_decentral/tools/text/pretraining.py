@@ -20,8 +20,6 @@ from hf_decentral.tools.text.batches import (
 from hf_decentral.tools.text.corpus import Corpus, open_corpus
 from hf_decentral.tools.text.sources import TextSource
 
-__all__ = ["TextData", "load_text", "open_corpus"]
-
 logger = logging.getLogger(__name__)
 
 STREAM_VALIDATION_CONTEXTS = 1024  # where all are asked for

@@ -7,7 +7,8 @@ from dataclasses import dataclass
 import pytest
 
 from hf_decentral.errors import SettingsError
-from hf_decentral.tools.experiments.recipe import check_minimums, option, parse_flags_and_recipe
+from hf_decentral.job.config.options import option
+from hf_decentral.tools.experiments.recipe import AT_LEAST_ONE, check_intervals, parse_flags_and_recipe
 
 
 @dataclass
@@ -35,9 +36,9 @@ def test_help_shows_the_defaults_that_there_are(capsys: pytest.CaptureFixture[st
 
 
 def test_numbers_that_are_too_small_are_refused_and_flags_left_out_are_not() -> None:
-    check_minimums(parse_flags_and_recipe(Flags, []), 1, ("accum", "steps"))
+    check_intervals(parse_flags_and_recipe(Flags, []), {AT_LEAST_ONE: "accum steps"})
     with pytest.raises(SettingsError, match="--accum=0 was given"):
-        check_minimums(parse_flags_and_recipe(Flags, ["--accum", "0"]), 1, ("steps", "accum"))
+        check_intervals(parse_flags_and_recipe(Flags, ["--accum", "0"]), {AT_LEAST_ONE: "steps accum"})
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ import torch
 import transformers
 
 from hf_decentral.errors import DataError
-from hf_decentral.tools.text import TextData, corpus
+from hf_decentral.tools.text import TextData
 from hf_decentral.tools.text.corpus import open_corpus
 from tests.tools.text.byte_tokenizer import Bytes
 
@@ -71,7 +71,7 @@ def test_a_worker_reads_little_of_a_hub_stream_before_its_first_step(monkeypatch
 
     features = datasets.Features({"text": datasets.Value("string")})
     stream = datasets.IterableDataset.from_generator(generate, features, gen_kwargs={"files": [0, 1, 2, 3]})
-    monkeypatch.setattr(corpus, "load_splits", lambda *_, **__: {"train": stream})
+    monkeypatch.setattr("hf_decentral.tools.text.hub.load_splits", lambda *_, **__: {"train": stream})
     data = open_stream("owner/text")
     data.make_validation_batches(8, 100)
     batches = data.make_train_batches(8, 2, worker=1, workers=2)
