@@ -99,7 +99,7 @@ def _score_bleu(lines: list[str], references: list[str], tokenize: str, rows: Se
     import numpy as np
 
     metrics.validate_inputs(lines, references)
-    scorer = metrics.build_bleu_metric(tokenize, lowercase=False)
+    scorer = metrics.build_bleu_metric(tokenize)
     scored = (scorer.corpus_score([line], [[wanted]]) for line, wanted in zip(lines, references, strict=True))
     counts = np.array([[*each.counts, *each.totals, each.sys_len, each.ref_len] for each in scored])
     sums = (counts[row].sum(axis=0).tolist() for row in rows)

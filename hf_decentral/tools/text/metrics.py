@@ -26,7 +26,7 @@ from itertools import zip_longest
 from pathlib import Path
 from typing import Any
 
-from hf_decentral.errors import DataError, SettingsError, out_of_range_error, unknown_name_error
+from hf_decentral.errors import DataError, SettingsError, unknown_name_error
 
 logger = logging.getLogger(__name__)
 
@@ -53,41 +53,19 @@ _DOWNLOAD_SECONDS = 30  # for which a run waits for WordNet before it trains
 
 @dataclass(frozen=True)
 class BleuScore:
-    """A corpus BLEU score, with the statistics it was computed from.
+    """A corpus BLEU score.
 
     Attributes:
         score: the BLEU score, 0 … 100.
         signature: sacrebleu's description of its settings; scores with different signatures are not
             comparable.
-        tokenizer: the name of the tokenizer.
-        precisions: the n-gram precisions for n = 1 … 4, each 0 … 100.
-        counts: the number of predicted n-grams that occur in a reference, for n = 1 … 4.
-        totals: the number of all predicted n-grams, for n = 1 … 4.
-        brevity_penalty: the factor that penalizes too short predictions, 0 … 1.
-        predicted_tokens: the number of tokens in all predictions.
-        reference_tokens: the number of tokens in all references. If a sentence has several, the one closest
-            in length to the prediction counts.
     """
 
     score: float
     signature: str
-    tokenizer: str
-    precisions: tuple[float, ...]
-    counts: tuple[int, ...]
-    totals: tuple[int, ...]
-    brevity_penalty: float
-    predicted_tokens: int
-    reference_tokens: int
 
 
-def bleu(
-    predictions: Sequence[str],
-    references: References,
-    *,
-    target_lang: str | None = None,
-    tokenize: str | None = None,
-    lowercase: bool = False,
-) -> BleuScore:
+def bleu(predictions: Sequence[str], references: References, *, target_lang: str | None = None) -> BleuScore:
     """Compute corpus BLEU: n-grams are counted over all sentences, and sentence scores are not averaged.
 
     Pass the detokenized text of the whole test set, gathered from all workers, in any order. Empty sentences
@@ -99,29 +77,16 @@ def bleu(
         target_lang: a code or name of the target language (``de``, ``de_DE``, ``deu_Latn``, ``German``). It
             chooses the tokenizer: ``zh`` for Chinese, ``ja-mecab`` or ``ko-mecab`` (``char`` where it is not
             installed), ``13a`` for any other.
-        tokenize: a tokenizer of sacrebleu, instead of the language's.
-        lowercase: fold case before counting; the signature then holds ``case:lc``.
 
     Raises:
         DataError: lists of unequal length, no sentence, an entry that is not a string.
-        SettingsError: this tokenizer does not exist or cannot be used here.
+        SettingsError: the language's tokenizer cannot be used here.
     """
     hypotheses, lists = validate_inputs(predictions, references)
-    name = tokenize if tokenize is not None else choose_bleu_tokenizer(target_lang)
-    metric = build_bleu_metric(name, lowercase)
+    metric = build_bleu_metric(choose_bleu_tokenizer(target_lang))
     # sacrebleu wants the n-th references of all sentences together, and None where a sentence has fewer.
     scored = metric.corpus_score(hypotheses, list(zip_longest(*lists)))
-    return BleuScore(
-        score=scored.score,
-        signature=str(metric.get_signature()),
-        tokenizer=name,
-        precisions=tuple(scored.precisions),
-        counts=tuple(scored.counts),
-        totals=tuple(scored.totals),
-        brevity_penalty=scored.bp,
-        predicted_tokens=scored.sys_len,
-        reference_tokens=scored.ref_len,
-    )
+    return BleuScore(scored.score, str(metric.get_signature()))
 
 
 @lru_cache
@@ -144,7 +109,7 @@ def choose_bleu_tokenizer(target_lang: str | None) -> str:
     return "char"
 
 
-def build_bleu_metric(tokenizer: str, lowercase: bool) -> Any:
+def build_bleu_metric(tokenizer: str) -> Any:
     """Return sacrebleu's metric; raise a SettingsError if the tokenizer cannot be used."""
     from sacrebleu.metrics.bleu import BLEU
     from sacrebleu.tokenizers.tokenizer_spm import SPM_MODELS
@@ -162,7 +127,7 @@ def build_bleu_metric(tokenizer: str, lowercase: bool) -> Any:
                 "fetches it, or choose tokenize='char'",
             )
     try:
-        return BLEU(tokenize=tokenizer, lowercase=lowercase)
+        return BLEU(tokenize=tokenizer)
     except (ImportError, RuntimeError) as error:
         raise SettingsError(
             f"the tokenizer {tokenizer!r} of BLEU cannot be used ({str(error).strip().splitlines()[0]})",
@@ -171,15 +136,7 @@ def build_bleu_metric(tokenizer: str, lowercase: bool) -> Any:
         ) from error
 
 
-def meteor(
-    predictions: Sequence[str],
-    references: References,
-    *,
-    alpha: float = 0.9,
-    beta: float = 3.0,
-    gamma: float = 0.5,
-    wordnet: str | Path | None = None,
-) -> float:
+def meteor(predictions: Sequence[str], references: References, *, wordnet: str | Path | None = None) -> float:
     """Compute corpus METEOR, from 0 to 1, as the mean of nltk's sentence scores, like `evaluate` does.
 
     A sentence is scored against its best reference, ignoring case; it scores 0 if one or both are empty.
@@ -190,29 +147,21 @@ def meteor(
     Args:
         predictions: N strings.
         references: N entries, each a string or a list of strings; their numbers may differ.
-        alpha: weight of precision relative to recall, 0 … 1.
-        beta: exponent of the fragmentation penalty, at least 0.
-        gamma: the largest penalty, 0 … 1.
         wordnet: the location of WordNet, see :func:`find_wordnet`.
 
     Raises:
         DataError: lists of unequal length, no sentence, an entry that is not a string.
-        SettingsError: WordNet is not found or cannot be read, a weight out of range.
+        SettingsError: WordNet is not found or cannot be read.
     """
-    weights = {"alpha": alpha, "beta": beta, "gamma": gamma}
-    for name, value in weights.items():
-        if not 0.0 <= value < math.inf or (name != "beta" and value > 1):
-            expected = "a number of at least 0" if name == "beta" else "a number from 0 to 1"
-            raise out_of_range_error(name, value, expected, "alpha=0.9, beta=3 and gamma=0.5 are usual")
-    scores = list_meteor_scores(predictions, references, wordnet, **weights)
+    scores = list_meteor_scores(predictions, references, wordnet)
     # fsum is exact, so the score does not depend on the order in which the sentences were gathered.
     return math.fsum(scores) / len(scores)
 
 
 def list_meteor_scores(
-    predictions: Sequence[str], references: References, wordnet: str | Path | None, **weights: float
+    predictions: Sequence[str], references: References, wordnet: str | Path | None
 ) -> list[float]:
-    """Return the METEOR of each sentence; see :func:`meteor`, whose default weights are nltk's."""
+    """Return the METEOR of each sentence, with nltk's weights; see :func:`meteor`."""
     hypotheses, lists = validate_inputs(predictions, references)
     synonyms = _load_wordnet(wordnet)
     from nltk.tokenize import word_tokenize
@@ -223,7 +172,6 @@ def list_meteor_scores(
             [word_tokenize(text, preserve_line=True) for text in texts],
             word_tokenize(hypothesis, preserve_line=True),
             wordnet=synonyms,
-            **weights,
         )
         for hypothesis, texts in zip(hypotheses, lists, strict=True)
     ]

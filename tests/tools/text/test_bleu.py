@@ -63,21 +63,12 @@ def command_line(folder: Path, predictions: list[str], references: list[list[str
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize(
-    ("flags", "options"),
-    [
-        ([], {"target_lang": "de_DE"}),
-        (["-lc"], {"lowercase": True}),
-        (["-tok", "intl"], {"tokenize": "intl"}),
-    ],
-    ids=["13a", "lower-case", "intl"],
-)
-def test_score_and_signature_are_the_command_lines(tmp_path, flags, options):
+def test_score_and_signature_are_the_command_lines(tmp_path):
     predictions, references, _ = prose(80)
     predictions[3], references[5] = "", ""
     predictions[7] = predictions[7].upper()
-    expected = command_line(tmp_path, predictions, [references], *flags)
-    scored = bleu(predictions, references, **options)
+    expected = command_line(tmp_path, predictions, [references])
+    scored = bleu(predictions, references, target_lang="de_DE")
     assert 1 < scored.score < 99
     assert scored.score == pytest.approx(expected["score"], abs=1e-8)
     assert scored.signature == expected["signature"]
@@ -110,11 +101,10 @@ def test_uneven_numbers_of_references():
         [["a cat sat on the mat", "it rains up north", "no"], ["the cat is on the mat", None, None]],
     )
     assert scored.score == direct.score
-    assert scored.predicted_tokens == direct.sys_len == 14
     assert "nrefs:var" in scored.signature
     # A second reference can only add matches, and its place in the list does not matter.
     fewer = bleu(predictions, ["the cat is on the mat", "it rains up north", "no"])
-    assert all(more >= less for more, less in zip(scored.counts, fewer.counts, strict=True))
+    assert scored.score > fewer.score
     turned = bleu(
         predictions, [["the cat is on the mat", "a cat sat on the mat"], "it rains up north", ["no"]]
     )
@@ -123,10 +113,7 @@ def test_uneven_numbers_of_references():
 
 def test_worked_by_hand():
     scored = bleu(["a b c d"], ["a b c d e"])
-    assert scored.brevity_penalty == pytest.approx(math.exp(1 - 5 / 4))
-    assert scored.score == pytest.approx(100 * math.exp(-0.25))
-    assert scored.counts == scored.totals == (4, 3, 2, 1)
-    assert (scored.predicted_tokens, scored.reference_tokens) == (4, 5)
+    assert scored.score == pytest.approx(100 * math.exp(1 - 5 / 4))
 
 
 def test_source_equal_to_target_empty_sentences_and_no_match():
@@ -137,11 +124,9 @@ def test_source_equal_to_target_empty_sentences_and_no_match():
     assert bleu(["a b c d"], [""]).score == 0
     assert bleu(["a b c d"], ["w x y z"]).score == 0
     # Right, and too short for a single 4-gram.
-    assert (
-        bleu(["a b c"], ["a b c"]).precisions == (100, 100, 100, 0) and bleu(["a b c"], ["a b c"]).score == 0
-    )
+    assert bleu(["a b c"], ["a b c"]).score == 0
     # An empty prediction costs length and nothing else.
-    assert bleu(["a b c d e", ""], ["a b c d e", "f g"]).precisions == (100, 100, 100, 100)
+    assert bleu(["a b c d e", ""], ["a b c d e", "f g"]).score == pytest.approx(100 * math.exp(1 - 7 / 5))
 
 
 def test_one_score_of_the_corpus_whatever_the_shards():
@@ -165,9 +150,7 @@ def test_the_tokenizer_shows_in_score_and_signature():
     plain, chinese = bleu(*CHINESE), bleu(*CHINESE, target_lang="zh")
     assert "tok:13a" in plain.signature
     assert plain.score == 0 < 50 < chinese.score
-    assert bleu(*CHINESE, target_lang="zh", tokenize="13a") == plain
     house = (["Das ist ein Haus."], ["das ist ein haus."])
-    assert bleu(*house, lowercase=True).score == pytest.approx(100)
     assert bleu(*house).score < 99
 
 
@@ -201,11 +184,11 @@ def test_japanese_and_korean_say_so_where_words_cannot_be_cut(code, cutter, modu
 
 def test_tokenizers_that_are_not_here(tmp_path, monkeypatch):
     with pytest.raises(SettingsError, match=r"Unknown tokenizer(.|\n)*mean 'flores200'\?"):
-        bleu(["a"], ["a"], tokenize="flores20")
+        metrics.build_bleu_metric("flores20")
     monkeypatch.setattr("sacrebleu.utils.SACREBLEU_DIR", str(tmp_path))
     for name in ("flores200", "flores101", "spm"):
         with pytest.raises(SettingsError, match="Nothing is downloaded"):
-            bleu(["a"], ["a"], tokenize=name)
+            metrics.build_bleu_metric(name)
     if not find_spec("MeCab"):
         with pytest.raises(SettingsError, match=r"'ja-mecab' of BLEU cannot be used(.|\n)*sacrebleu\[ja\]"):
-            bleu(["a"], ["a"], tokenize="ja-mecab")
+            metrics.build_bleu_metric("ja-mecab")
