@@ -15,22 +15,27 @@ from hf_decentral.job.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
 from hf_decentral.job.checkpoint.folder import lacks_averaged_weights
 from hf_decentral.sync.codecs.gradients.formats import is_quantized
 from hf_decentral.tools.bench.baseline import tune_ddp
-from hf_decentral.tools.experiments import kept_flags, script_process, step_timing, translation_summary
+from hf_decentral.tools.experiments import identity, kept_flags, script_process, step_timing, tables
 from hf_decentral.tools.experiments.preparing import wait_for_data_preparation
 from hf_decentral.tools.experiments.recipe import parse_flags_and_recipe
 from hf_decentral.tools.experiments.records import write_record
 from hf_decentral.tools.experiments.script_output import describe_preparation
 from hf_decentral.tools.experiments.trainer_log import MetricsLogCallback
-from hf_decentral.tools.experiments.translation_data import describe_scores, describe_splits
+from hf_decentral.tools.experiments.translation_data import (
+    describe_scores,
+    describe_splits,
+    find_scored_split,
+)
 from hf_decentral.tools.experiments.translation_flags import (
     check_checkpoints_are_kept,
     check_settings,
     restore_settings,
 )
-from hf_decentral.tools.experiments.translation_scores import TranslationScorer
+from hf_decentral.tools.experiments.translation_scores import SCORES, TranslationScorer
 from hf_decentral.tools.experiments.translation_trainer import BaseTranslationTrainer
 from hf_decentral.tools.text import average_checkpoints
 from hf_decentral.trainer.arguments import resolve_training_settings
+from hf_decentral.utils.files import make_console
 from hf_decentral.utils.log import warn_once
 
 logger = logging.getLogger(__name__)
@@ -118,9 +123,7 @@ class TranslationHarness:
         # by the number of workers.
         trainer.model_accepts_loss_kwargs = False
         if "test" in pairs:
-            trainer.scorer = TranslationScorer(
-                trainer, pairs["test"], tokenized["test"], score=trainer.compute_scores
-            )
+            trainer.scorer = TranslationScorer(trainer, pairs["test"], tokenized["test"])
         if not trainer.plugin.gossips:
             tune_all_reduce(trainer)
         self.timer = MetricsLogCallback(trainer.plugin)
@@ -131,15 +134,75 @@ class TranslationHarness:
 
     def summarize_training(self) -> dict[str, Any]:
         """Return the training's steps, tokens, seconds, bytes and flags, for summary.json. Collective."""
-        return translation_summary.summarize_training(self.trainer, self._pairs, self.timer.meter)
+        trainer = self.trainer
+        meter = self.timer.meter
+        args = trainer.args
+        plugin = trainer.plugin
+        steps = trainer.state.global_step
+        tokens = trainer.count_target_tokens() if steps else 0
+        totals: dict[str, Any] = dict(meter.get_time_and_byte_totals())
+        if not plugin.gossips and not totals["waited_seconds"]:
+            totals["waited_seconds"] = None  # torch's own All-Reduce does not measure waiting
+        model = identity.describe_model(trainer.model)
+        if args.inner_dropout and not args.model:
+            model += f", inner dropout {args.inner_dropout:g}"
+        return {
+            "task": "translation",
+            "topology": plugin.topology,
+            "averaging": script_process.describe_averaging(plugin, args.powersgd_rank),
+            "optim": str(getattr(args.optim, "value", args.optim)),
+            "workers": plugin.workers,
+            "device": plugin.handler.state.devices,
+            "steps": steps,
+            "tokens": tokens,
+            "step_seconds": meter.step_seconds or totals["seconds"] / max(1, steps),
+            **totals,
+            "tokens_per_second": tokens / max(1, steps) * meter.steps_per_second,
+            "parameters": sum(parameter.numel() for parameter in trainer.model.parameters()),
+            "training_sample": getattr(args, "training_sample", ""),
+            "scored_split": find_scored_split(self._pairs),
+            "identity": {
+                "model": model,
+                "tokenizer": identity.describe_tokenizer(trainer.processing_class),
+                "data": identity.describe_translation_data(self._pairs),
+            },
+            "settings": args.to_dict(),  # it hides tokens of the Hub
+        }
 
     def average_last_checkpoints(self, number: int) -> None:
         """Load the mean of the last ``number`` checkpoints' weights into the model."""
-        load_checkpoint_average(self.trainer, number)
+        trainer = self.trainer
+        saved = CheckpointDir(trainer.args.output_dir, TRAINER_PREFIX).list_complete_checkpoints()
+        last = trainer.state.global_step
+        steps = [
+            step
+            for step, folder in saved.items()
+            if kept_flags.is_checkpoint_of_run(folder, step, trainer.state)
+            and not lacks_averaged_weights(folder)
+        ]
+        steps = steps[-number:]
+        if trainer.is_world_process_zero():
+            logger.info(
+                "The final model is the mean of the checkpoints of steps %s.", ", ".join(map(str, steps))
+            )
+        if steps and steps[0] < last / 2:
+            warn_once(
+                f"--average_last {number} goes back to step {steps[0]:,} of {last:,}, which may lower the "
+                "scores. Average fewer checkpoints, or train with a smaller --save_steps."
+            )
+        trainer.model.load_state_dict(average_checkpoints([saved[step] for step in steps]), strict=False)
 
     def compute_validation_loss(self) -> float:
         """Return the final model's validation loss, evaluating only if the last step has not. Collective."""
-        return compute_final_loss(self.trainer)
+        trainer = self.trainer
+        args = trainer.args
+        state = trainer.state
+        losses = {line["step"]: line["eval_loss"] for line in state.log_history if "eval_loss" in line}
+        has_other_weights = args.average_last or args.load_best_model_at_end
+        if state.global_step in losses and not has_other_weights:
+            return float(losses[state.global_step])
+        args.predict_with_generate = False
+        return float(trainer.evaluate()["eval_loss"])
 
     def translate_and_score(self) -> dict[str, Any]:
         """Translate the test pairs, and write sources.txt, predictions.txt and references.txt. Collective.
@@ -147,13 +210,27 @@ class TranslationHarness:
         Returns:
             On worker 0, the result of the Trainer's ``compute_scores``. On the others, an empty dict.
         """
-        return translate_and_score(self.trainer)
+        trainer = self.trainer
+        if trainer.scorer is None:
+            return {}
+        predictions = trainer.scorer.translate()
+        if not trainer.is_world_process_zero():
+            return {}
+        return trainer.scorer.save_and_score(predictions, Path(trainer.args.output_dir))
 
     def finish(self, summary: dict[str, Any]) -> None:
         """Write summary.json, print the results, and close the workers' connections. Collective."""
-        write_summary(self.trainer, summary, self._pairs)
-        self.trainer.accelerator.wait_for_everyone()  # no worker leaves while another needs its connections
-        self.trainer.accelerator.end_training()
+        trainer = self.trainer
+        if trainer.args.time_only:
+            step_timing.save_summary(trainer, summary)
+        elif trainer.is_world_process_zero():
+            if "meteor" in summary and summary["meteor"] is None:
+                print("METEOR is left out: no WordNet found; give --wordnet, or set NLTK_DATA")  # noqa: T201
+            write_record(Path(trainer.args.output_dir) / "summary.json", summary)
+            print(describe_scores(trainer.args, self._pairs))  # noqa: T201
+            _print_results(summary)
+        trainer.accelerator.wait_for_everyone()  # no worker leaves while another needs its connections
+        trainer.accelerator.end_training()
 
 
 def tune_all_reduce(trainer: BaseTranslationTrainer) -> None:
@@ -176,55 +253,16 @@ def tune_all_reduce(trainer: BaseTranslationTrainer) -> None:
         args.optim_args = "fused=True"
 
 
-def load_checkpoint_average(trainer: BaseTranslationTrainer, number: int) -> None:
-    """Load the mean of the last ``number`` checkpoints' weights into the Trainer's model."""
-    saved = CheckpointDir(trainer.args.output_dir, TRAINER_PREFIX).list_complete_checkpoints()
-    last = trainer.state.global_step
-    steps = [
-        step
-        for step, folder in saved.items()
-        if kept_flags.is_checkpoint_of_run(folder, step, trainer.state) and not lacks_averaged_weights(folder)
-    ]
-    steps = steps[-number:]
-    if trainer.is_world_process_zero():
-        logger.info("The final model is the mean of the checkpoints of steps %s.", ", ".join(map(str, steps)))
-    if steps and steps[0] < last / 2:
-        warn_once(
-            f"--average_last {number} goes back to step {steps[0]:,} of {last:,}, which may lower the "
-            "scores. Average fewer checkpoints, or train with a smaller --save_steps."
-        )
-    trainer.model.load_state_dict(average_checkpoints([saved[step] for step in steps]), strict=False)
-
-
-def compute_final_loss(trainer: BaseTranslationTrainer) -> float:
-    """Return the final model's validation loss, evaluating only if the last step has not. Collective."""
-    args = trainer.args
-    state = trainer.state
-    losses = {line["step"]: line["eval_loss"] for line in state.log_history if "eval_loss" in line}
-    has_other_weights = args.average_last or args.load_best_model_at_end
-    if state.global_step in losses and not has_other_weights:
-        return float(losses[state.global_step])
-    args.predict_with_generate = False
-    return float(trainer.evaluate()["eval_loss"])
-
-
-def translate_and_score(trainer: BaseTranslationTrainer) -> dict[str, Any]:
-    """Translate any test pairs. Worker 0 writes the sentences and returns their scores. Collective."""
-    if trainer.scorer is None:
-        return {}
-    predictions = trainer.scorer.translate()
-    if not trainer.is_world_process_zero():
-        return {}
-    return trainer.scorer.save_and_score(predictions, Path(trainer.args.output_dir))
-
-
-def write_summary(trainer: BaseTranslationTrainer, summary: dict[str, Any], pairs: Mapping[str, Any]) -> None:
-    """Write summary.json and print the results, on worker 0. Collective."""
-    if trainer.args.time_only:
-        step_timing.save_summary(trainer, summary)
-    elif trainer.is_world_process_zero():
-        if "meteor" in summary and summary["meteor"] is None:
-            print("METEOR is left out: no WordNet found; give --wordnet, or set NLTK_DATA")  # noqa: T201
-        write_record(Path(trainer.args.output_dir) / "summary.json", summary)
-        print(describe_scores(trainer.args, pairs))  # noqa: T201
-        translation_summary.print_results(summary)
+def _print_results(about: Mapping[str, Any]) -> None:
+    """Print a summary's scores, its validation loss and, after a training, its size and speed."""
+    names = [*SCORES, "val_loss"]
+    if about["steps"]:
+        names += ["steps", "tokens", "step_seconds"]
+    rows = []
+    for name in names:
+        if about.get(name) is not None:
+            row = tables.ROWS[name]
+            rows.append((row.heading, format(about[name] * row.scale, row.format)))
+    make_console(width=0).print(tables.build_table(("", "result"), rows))
+    if "bleu_signature" in about:
+        print(f"BLEU's signature: {about['bleu_signature']}")  # noqa: T201

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from numbers import Real
 from pathlib import Path
 from typing import Any
@@ -36,39 +36,12 @@ def check_scoring(settings: Any) -> None:
         logger.warning(warning)
 
 
-def _compute_tokenized_scores(
-    settings: Any, predictions: Sequence[str], references: Sequence[str]
-) -> dict[str, float]:
-    """Return the scores that compare with the paper's, if the run follows its protocol."""
-    if not settings.paper_protocol:
-        return {}
-    language = settings.target_lang
-    scores = {"tokenized_bleu": paper_protocol.compute_tokenized_bleu(predictions, references, language)}
-    if find_wordnet(settings.wordnet):
-        scores["tokenized_meteor"] = paper_protocol.compute_tokenized_meteor(
-            predictions, references, language, settings.wordnet
-        )
-    return scores
-
-
 class TranslationScorer:
-    """Scores the consensus model of a Trainer on fixed pairs, given as text and as tokens.
+    """Scores the consensus model of a Trainer on fixed pairs, given as text and as tokens."""
 
-    Args:
-        score: returns the scores of predictions and references. The paper's protocol adds its tokenized
-            scores to them.
-    """
-
-    def __init__(
-        self,
-        trainer: Any,
-        text: Any,
-        encoded: Any,
-        score: Callable[[list[str], list[str]], dict[str, Any]],
-    ) -> None:
+    def __init__(self, trainer: Any, text: Any, encoded: Any) -> None:
         self._trainer = trainer
         self._encoded = encoded
-        self._score = score
         self._sources = [normalize_to_one_line(sentence) for sentence in text["source"]]
         self._references = [normalize_to_one_line(sentence) for sentence in text["target"]]
         for number, reference in enumerate(self._references, start=1):
@@ -116,5 +89,17 @@ class TranslationScorer:
         return self._compute_scores(predictions)
 
     def _compute_scores(self, predictions: Sequence[str]) -> dict[str, Any]:
-        scores = self._score(list(predictions), self._references)
-        return scores | _compute_tokenized_scores(self._trainer.args, predictions, self._references)
+        """Return the Trainer's scores, and under the paper's protocol those that compare with the paper's."""
+        args = self._trainer.args
+        references = self._references
+        scores = dict(self._trainer.compute_scores(list(predictions), references))
+        if args.paper_protocol:
+            language = args.target_lang
+            scores["tokenized_bleu"] = paper_protocol.compute_tokenized_bleu(
+                predictions, references, language
+            )
+            if find_wordnet(args.wordnet):
+                scores["tokenized_meteor"] = paper_protocol.compute_tokenized_meteor(
+                    predictions, references, language, args.wordnet
+                )
+        return scores
