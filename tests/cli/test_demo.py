@@ -139,16 +139,17 @@ def test_the_verdict_compares_finished_runs():
         run("level", [5.0, 4.0003]),
         run("better", [3.9, 3.5, 3.0], steps=9),
     ]
-    add_time_to_baseline_loss(runs)
+    methods = [MethodRuns([each]) for each in runs]
+    add_time_to_baseline_loss(methods)
     assert [run.summary["seconds_to_baseline_loss"] for run in runs] == [30.0, 40.0, None, None, 10.0]
-    assert describe_methods_vs_baseline(runs) == [
+    assert describe_methods_vs_baseline(methods) == [
         "better ends 25.0 % below base's loss in the same time, with 9 steps instead of 3",
         "level ends level with base (+0.01 % in loss) in 20 s instead of 30 s",
         "late ends level with base (+0.00 % in loss) in 40 s instead of 30 s",
         "worse ends 5.0 % above base's loss in the same time",
     ]
-    assert describe_methods_vs_baseline(runs[:1]) == []
-    assert [column._cells[1].plain for column in build_comparison_table(runs).columns] == [
+    assert describe_methods_vs_baseline(methods[:1]) == []
+    assert [column._cells[1].plain for column in build_comparison_table(methods).columns] == [
         *("  against the baseline", "", "level", "+5.0 %", "level", "-25.0 %")
     ]
 

@@ -7,13 +7,7 @@ import statistics
 from collections.abc import Sequence
 from typing import Any
 
-from hf_decentral.tools.experiments.results import (
-    FinishedRun,
-    MethodRuns,
-    find_one_machine,
-    pair_by_seed,
-    wrap_as_method_runs,
-)
+from hf_decentral.tools.experiments.results import FinishedRun, MethodRuns, find_one_machine, pair_by_seed
 
 TIME_TO_LOSS = "seconds_to_baseline_loss"
 TIME_TO_ONE_MACHINE_LOSS = "seconds_to_one_machine_loss"
@@ -50,35 +44,26 @@ def time_to_loss(times: Sequence[float], losses: Sequence[float], loss: float) -
     return None
 
 
-def get_final_validation_loss(baseline: FinishedRun) -> float | None:
-    """Return the last validation loss of a run's training; None if it diverged or was not validated."""
-    losses = [line["val_loss"] for line in baseline.metrics if "val_loss" in line]
-    loss: float | None = losses[-1] if losses else baseline.get("val_loss")
-    return loss
-
-
-def add_time_to_baseline_loss(runs: Sequence[FinishedRun | MethodRuns]) -> None:
+def add_time_to_baseline_loss(methods: Sequence[MethodRuns]) -> None:
     """Add to each run's summary the time it took to reach the baseline's final loss
     (``seconds_to_baseline_loss``), and that of one machine if it is among them
     (``seconds_to_one_machine_loss``).
 
     The first entry is the baseline; runs are paired by seed.
     """
-    methods = wrap_as_method_runs(runs)
+    one_machine = find_one_machine(methods)
     for method in methods:
-        _add_time_to_loss(method, methods[0], TIME_TO_LOSS)
-        if one_machine := find_one_machine(methods):
-            _add_time_to_loss(method, one_machine, TIME_TO_ONE_MACHINE_LOSS)
-
-
-def _add_time_to_loss(method: MethodRuns, reference: MethodRuns, key: str) -> None:
-    for run, other in pair_by_seed(method, reference):
-        run.summary[key] = compute_time_to_final_loss(run, other)
+        for run, other in pair_by_seed(method, methods[0]):
+            run.summary[TIME_TO_LOSS] = compute_time_to_final_loss(run, other)
+        if one_machine:
+            for run, other in pair_by_seed(method, one_machine):
+                run.summary[TIME_TO_ONE_MACHINE_LOSS] = compute_time_to_final_loss(run, other)
 
 
 def compute_time_to_final_loss(run: FinishedRun, reference: FinishedRun) -> float | None:
     """Return the seconds after which a run reached the reference's final loss; None if it never did."""
-    target = get_final_validation_loss(reference)
+    losses = [line["val_loss"] for line in reference.metrics if "val_loss" in line]
+    target = losses[-1] if losses else reference.get("val_loss")  # None if it diverged or was not validated
     curve = run.get_metric_curve("seconds", "val_loss")
     return None if target is None else time_to_loss(*curve, target)
 
@@ -125,13 +110,13 @@ def rank_methods(methods: Sequence[MethodRuns], baseline: MethodRuns) -> list[Me
     return sorted(methods, key=sort_key)
 
 
-def describe_methods_vs_baseline(runs: Sequence[FinishedRun | MethodRuns]) -> list[str]:
+def describe_methods_vs_baseline(methods: Sequence[MethodRuns]) -> list[str]:
     """Return one sentence per method that compares its loss and time with the baseline's, best first.
 
     Only final losses are compared. Comparing losses in mid-run would favour runs with a longer learning rate
     schedule, which reach a shorter run's final loss early.
     """
-    baseline, *others = wrap_as_method_runs(runs)
+    baseline, *others = methods
     trained = [method for method in others if method.runs[0].was_trained]
     return [f"{each.label} {describe_result(each, baseline)}" for each in rank_methods(trained, baseline)]
 

@@ -44,7 +44,6 @@ from hf_decentral.tools.experiments.run_folder import (
     record_divergence,
 )
 from hf_decentral.tools.experiments.run_length import TrainingDuration
-from hf_decentral.tools.experiments.script_output import describe_preparation
 from hf_decentral.tools.text.pretraining import TextData
 
 logger = logging.getLogger(__name__)
@@ -93,7 +92,7 @@ class PretrainingHarness:
         """Do the work of ``--prepare_only``: call ``load_data(settings)``, and print what it has prepared."""
         kept_flags.pin_dataset_revision(self._settings, "dataset", None)
         description = identity.describe_pretraining_data(load_data(self._settings))
-        print(describe_preparation(description, self._settings.dataset_revision))  # noqa: T201
+        script_process.print_preparation(description, self._settings.dataset_revision)
 
     def set_up_process(self) -> dict[str, Any]:
         """Apply ``--one_core``, and return the Accelerator's arguments for device, trackers and timeout."""

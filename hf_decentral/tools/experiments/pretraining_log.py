@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import statistics
+import sys
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass
 from fractions import Fraction
@@ -13,12 +14,14 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from tqdm import tqdm
 
 from hf_decentral.plugin.meter import ThroughputMeter, estimate_consensus_distance
 from hf_decentral.plugin.plugin import DecentralizedPlugin
+from hf_decentral.tools.experiments.compare import add_time_to_baseline_loss, describe_methods_vs_baseline
+from hf_decentral.tools.experiments.results import MethodRuns, read_run
 from hf_decentral.tools.experiments.run_folder import RunFolder, check_loss, mark_unfinished
 from hf_decentral.tools.experiments.run_length import TrainingDuration
-from hf_decentral.tools.experiments.script_output import complete_summary, create_progress_bar
 from hf_decentral.tools.experiments.script_process import describe_averaging
 
 logger = logging.getLogger(__name__)
@@ -92,7 +95,7 @@ class PretrainingLog:
         self._last_line = self._folder.start_metrics_log(self.run.step)
         if is_main_process and not self.is_finished:
             mark_unfinished(self._folder.output)
-        self._bar = create_progress_bar(self._duration.total, self.run.step, visible=is_main_process)
+        self._bar = _create_progress_bar(self._duration.total, self.run.step, visible=is_main_process)
         self._unlogged_losses.clear()
         self.meter.start(self.run.step)
 
@@ -226,4 +229,27 @@ class PretrainingLog:
             hyperparameters=hyperparameters,
         )
         self._folder.write_json("summary.json", summary)
-        print(complete_summary(self._folder, self._settings.baseline))  # noqa: T201
+
+        baseline = self._settings.baseline
+        paths = [Path(baseline or self._folder.output), self._folder.output]
+        methods = [MethodRuns([read_run(path, str(path))]) for path in paths]
+        add_time_to_baseline_loss(methods)
+        summary = methods[-1].runs[0].summary
+        self._folder.write_json("summary.json", summary)
+        loss = summary["val_loss"] or math.nan  # not finite: null in JSON
+        seconds = summary["seconds"]
+        lines = [
+            f"Validation loss {loss:.4f} after {summary['steps']} steps, {seconds:.0f} s of training.",
+            *(describe_methods_vs_baseline(methods) if baseline else ()),
+            f"Next: hf-decentral report {' '.join(map(str, dict.fromkeys(paths)))}",
+        ]
+        print("\n".join(lines))  # noqa: T201
+
+
+def _create_progress_bar(total: int, step: int, visible: bool) -> tqdm[Any]:
+    """Return a progress bar of steps. In a log file it prints a short line now and then instead."""
+    line = "{n_fmt} of {total_fmt} steps, {remaining} left{postfix}\n"
+    style: dict[str, Any] = (
+        {} if sys.stderr.isatty() else {"bar_format": line, "mininterval": 20, "maxinterval": 60}
+    )
+    return tqdm(total=total, initial=step, disable=not visible, unit="step", **style)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import statistics
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -108,11 +108,6 @@ class MethodRuns:
         """
         values = self.get_values_per_seed(key)
         return statistics.stdev(values) if len(values) == len(self.runs) > 1 else None
-
-
-def wrap_as_method_runs(runs: Iterable[FinishedRun | MethodRuns]) -> list[MethodRuns]:
-    """Return a list of :class:`MethodRuns` objects, wrapping each single run as a method with one seed."""
-    return [run if isinstance(run, MethodRuns) else MethodRuns([run]) for run in runs]
 
 
 def find_one_machine(methods: Sequence[MethodRuns]) -> MethodRuns | None:

@@ -29,6 +29,14 @@ def hide_data_messages() -> None:
     logging.getLogger("hf_decentral.tools.text").setLevel(logging.ERROR)
 
 
+def print_preparation(data: str, commit: str | None) -> None:
+    """Print the last line of ``--prepare_only``, with the flag that makes a run use this very data."""
+    line = f"Prepared {data}."
+    if commit:
+        line += f" To train on this commit, give --dataset_revision {commit}."
+    print(line)  # noqa: T201
+
+
 def run_on_one_core() -> None:
     """Apply ``--one_core``. Call it before the process group starts, whose threads must stay there too."""
     pin_to_one_core()

@@ -16,7 +16,7 @@ from hf_decentral.tools.experiments.compare import (
     compute_loss_gap,
     is_loss_tied_with_baseline,
 )
-from hf_decentral.tools.experiments.results import FinishedRun, MethodRuns, wrap_as_method_runs
+from hf_decentral.tools.experiments.results import MethodRuns
 from hf_decentral.tools.experiments.significance import RESAMPLES, SIGNIFICANT
 
 MISSING_CELL = "–"
@@ -124,13 +124,12 @@ def build_table(
     return result
 
 
-def build_comparison_table(runs: Sequence[FinishedRun | MethodRuns], estimated_times: bool = False) -> Table:
+def build_comparison_table(methods: Sequence[MethodRuns], estimated_times: bool = False) -> Table:
     """Return a table of results with one column per training method.
 
     Settings that all methods share stand below it. ``estimated_times`` labels the times as estimated from the
     bytes sent, rather than measured.
     """
-    methods = wrap_as_method_runs(runs)
     trained = [method for method in methods if method.runs[0].was_trained]
     rows = []
     shared = []

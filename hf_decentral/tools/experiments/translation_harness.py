@@ -19,7 +19,6 @@ from hf_decentral.tools.experiments import identity, kept_flags, script_process,
 from hf_decentral.tools.experiments.preparing import wait_for_data_preparation
 from hf_decentral.tools.experiments.recipe import parse_flags_and_recipe
 from hf_decentral.tools.experiments.records import write_record
-from hf_decentral.tools.experiments.script_output import describe_preparation
 from hf_decentral.tools.experiments.trainer_log import MetricsLogCallback
 from hf_decentral.tools.experiments.translation_data import (
     describe_scores,
@@ -88,7 +87,7 @@ class TranslationHarness:
 
     def print_preparation(self, pairs: Mapping[str, Any]) -> None:
         """Print what ``--prepare_only`` has put into the cache."""
-        print(describe_preparation(describe_splits(pairs), self.settings.dataset_revision))  # noqa: T201
+        script_process.print_preparation(describe_splits(pairs), self.settings.dataset_revision)
 
     def prepare(self, model: Any, tokenized: dict[str, Any]) -> None:
         """Adapt the run to its model and data. Call it before the Trainer is built.
