@@ -14,9 +14,9 @@ from hf_decentral.cli.app import build_app
 from hf_decentral.errors import CheckpointError, DecentralizedError, DivergenceError, LaunchError
 from hf_decentral.tools.experiments import launchers
 from hf_decentral.tools.experiments.catalog import TASKS
-from hf_decentral.tools.experiments.first_result import explain_tiny_result
 from hf_decentral.tools.experiments.report import load_comparison
 from hf_decentral.tools.experiments.reproduce_settings import ReproduceSettings
+from hf_decentral.tools.experiments.runner import explain_tiny_result
 from tests.cli.reproduce_command import commands, in_empty_folder, reproduce  # noqa: F401
 from tests.scripts.launches import SMALL
 

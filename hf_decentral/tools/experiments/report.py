@@ -11,22 +11,23 @@ from pathlib import Path
 from typing import Any
 
 from rich.console import Console
+from rich.table import Table
 from rich.text import Text
 
 from hf_decentral.errors import DataError
 from hf_decentral.job.planner.units import parse_bit_rate
 from hf_decentral.migrations import upgrade_experiment_index
 from hf_decentral.tools.experiments import paper, plots, significance, tables
-from hf_decentral.tools.experiments.brief import build_brief_table
 from hf_decentral.tools.experiments.compare import (
     add_estimated_transfer_time,
     add_time_to_baseline_loss,
+    compute_mean_time_to_loss,
     list_setup_mismatches,
 )
 from hf_decentral.tools.experiments.conditions import Conditions
 from hf_decentral.tools.experiments.joining import Group, join_seeds
 from hf_decentral.tools.experiments.records import read_script_identity, write_record
-from hf_decentral.tools.experiments.results import MethodRuns, pair_by_seed, read_run
+from hf_decentral.tools.experiments.results import MethodRuns, find_one_machine, pair_by_seed, read_run
 from hf_decentral.tools.experiments.step_times import StepTimes, are_timings
 from hf_decentral.tools.experiments.verdict import Verdict, reach_verdict
 from hf_decentral.tools.text.languages import describe_direction
@@ -142,6 +143,34 @@ class MethodComparison:
                 "differences": self._list_differences_from_paper(),
             }
         return content
+
+
+def build_brief_table(methods: Sequence[MethodRuns], verdict: Verdict, estimated_times: bool) -> Table:
+    """Return the demo's table: how soon each method reaches the final loss of the verdict's reference.
+
+    One machine comes first. It has speedups only if the verdict allows them.
+    """
+    reference = verdict.reference or methods[0]
+    one_machine = find_one_machine(methods)
+    target = compute_mean_time_to_loss(reference, reference) if verdict.allows_speedups else None
+    rows = []
+    for method in sorted(methods, key=lambda method: method is not one_machine):
+        seconds = compute_mean_time_to_loss(method, reference)
+        rows.append([
+            method.label,
+            _format(seconds, ",.1f", missing="not reached"),
+            _format(target / seconds if target and seconds else None, ".2f"),
+            _format(method.mean("val_loss"), ".3f"),
+            _format(method.mean("sent_bytes"), ",.0f", scale=1e-6),
+        ])  # fmt: skip
+    time = f"seconds to loss {_format(reference.mean('val_loss'), '.3f')}"
+    if estimated_times:
+        time += " (computed)"
+    return tables.build_table(["", time, "speedup", "final loss", "MB sent"], rows)
+
+
+def _format(value: float | None, form: str, scale: float = 1, missing: str = tables.MISSING_CELL) -> str:
+    return missing if value is None else format(value * scale, form)
 
 
 def _collect_metric_statistics(method_runs: MethodRuns) -> dict[str, Any]:

@@ -17,15 +17,15 @@ from hf_decentral.job.config.strategy import AUTO, COMPRESSION
 from hf_decentral.tools.bench.launch import exit_on_signals
 from hf_decentral.tools.experiments import catalog, launchers, link_limit, report
 from hf_decentral.tools.experiments.experiment import Experiment, TrainingJob
-from hf_decentral.tools.experiments.first_result import explain_tiny_result
 from hf_decentral.tools.experiments.launchers import LocalLauncher
 from hf_decentral.tools.experiments.locks import lock_folder
 from hf_decentral.tools.experiments.preflight import RunCheck, find_flag_problem
 from hf_decentral.tools.experiments.progress import ExperimentProgress
-from hf_decentral.tools.experiments.results import get_plain_name, read_run
+from hf_decentral.tools.experiments.results import MethodRuns, get_plain_name, read_run
 from hf_decentral.tools.experiments.resume import LOG, RunFolderState
 from hf_decentral.tools.experiments.revisions import REVISIONS, pin_datasets
 from hf_decentral.tools.experiments.slurm import SBATCH_FILE, SlurmTrainer, Submission, go_offline_without_hub
+from hf_decentral.tools.experiments.verdict import uses_gossip
 from hf_decentral.tools.text.metrics import describe_missing_wordnet, get_meteor_unavailable_warning
 from hf_decentral.utils import files
 from hf_decentral.utils.gpus import check_gpus_are_usable
@@ -33,6 +33,11 @@ from hf_decentral.utils.gpus import check_gpus_are_usable
 COMMANDS = "commands.sh"
 PREPARATION_LOG = "preparation.txt"
 _OPTIMIZER_TITLES = {name.lower(): name for name in ("Adam", "AdamW", "AccumAdam", "AccumAdamW")}
+# By task: what the tiny size lacks. The verdict has the caveats that the runs themselves show.
+_TINY_ADVICE = {
+    "gpt2": "Gossip usually lags in so short a training. For a longer one, on a slow link",
+    "translation": "To fine-tune a pretrained model instead, on a slow link",
+}
 
 
 @dataclass(frozen=True)
@@ -567,3 +572,13 @@ def _may_download_from_hub(run_state: RunFolderState) -> bool:
     names_model_or_dataset = any(name in run_state.settings for name in ("model", "dataset", "dataset_name"))
     trains_tokenizer = run_state.settings.get("tokenizer", "bpe:").startswith("bpe:")
     return names_model_or_dataset or not trains_tokenizer
+
+
+def explain_tiny_result(experiment: Experiment, methods: Sequence[MethodRuns]) -> list[str]:
+    """Return the last lines of a tiny comparison of gossip; none for any other comparison."""
+    if experiment.size != catalog.TINY or experiment.recipe or not any(map(uses_gossip, methods[1:])):
+        return []
+    return [
+        f"{_TINY_ADVICE[experiment.task]}, run:",
+        f"  hf-decentral reproduce {experiment.task} --size quick",
+    ]

@@ -11,7 +11,9 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Iterator, Sequence
+import os
+from collections.abc import Callable, Hashable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from fractions import Fraction
 from functools import partial
 from typing import Any
@@ -24,9 +26,11 @@ from torch.utils.data import Sampler
 from hf_decentral.errors import DataError, out_of_range_error
 from hf_decentral.tools.text.corpus import Corpus
 from hf_decentral.tools.text.packing import Tokens, tokenize
-from hf_decentral.tools.text.read_ahead import DEPTH, ReadAhead
 
 IntArray = npt.NDArray[np.int64]
+
+DEPTH = 4
+"""Batches that are read at once. A network disk answers several requests in the time of one."""
 
 
 def _get_batch_index_range(batch_index: int, batch_size: int | Fraction) -> tuple[int, int]:
@@ -35,6 +39,32 @@ def _get_batch_index_range(batch_index: int, batch_size: int | Fraction) -> tupl
     Batches are numbered across all workers.
     """
     return int(batch_index * batch_size), int((batch_index + 1) * batch_size)
+
+
+class ReadAhead[Key: Hashable, Value]:
+    """Reads the next batches on threads, so that a slow disk does not stall a training step.
+
+    It holds no position in the data, so a checkpoint needs nothing of it.
+    """
+
+    def __init__(self) -> None:
+        self._reset()
+
+    def _reset(self) -> None:
+        self._pid = os.getpid()
+        self._threads = ThreadPoolExecutor(DEPTH, thread_name_prefix="read-ahead")
+        self._pending: dict[Key, Future[Value]] = {}
+
+    def take(self, keys: Sequence[Key], read: Callable[[Key], Value]) -> Value:
+        """Return ``read(keys[0])`` or raise its error, and start reading the other keys."""
+        if self._pid != os.getpid():  # threads do not survive a fork
+            self._reset()
+        started = self._pending
+        self._pending = {key: started.get(key) or self._threads.submit(read, key) for key in keys}
+        return self._pending.pop(keys[0]).result()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return ReadAhead, ()  # a copy starts empty
 
 
 class PackedSequenceBatches(Iterator[torch.Tensor]):

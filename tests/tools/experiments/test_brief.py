@@ -7,8 +7,8 @@ from matplotlib.colors import to_rgb
 from matplotlib.text import Text
 
 from hf_decentral.tools.experiments import report
-from hf_decentral.tools.experiments.brief import build_brief_table
 from hf_decentral.tools.experiments.compare import add_time_to_baseline_loss
+from hf_decentral.tools.experiments.report import build_brief_table
 from hf_decentral.utils import pictures
 from tests.tools.experiments.loss_curves import ALONE, DDP, method
 

@@ -8,8 +8,7 @@ from threading import Event
 import numpy as np
 import pytest
 
-from hf_decentral.tools.text.batches import PackedSequenceBatches, RandomOffsetBatches
-from hf_decentral.tools.text.read_ahead import DEPTH, ReadAhead
+from hf_decentral.tools.text.batches import DEPTH, PackedSequenceBatches, RandomOffsetBatches, ReadAhead
 
 TOKENS = np.arange(4 * 40, dtype=np.uint16)
 
