@@ -6,7 +6,6 @@ has no checkpoint yet.
 
 from __future__ import annotations
 
-import json
 import uuid
 from collections.abc import Mapping
 from pathlib import Path
@@ -22,6 +21,7 @@ from hf_decentral.tools.experiments.catalog import find_bundled_file
 from hf_decentral.tools.text import hub
 from hf_decentral.tools.text.languages import identify_language, strip_region
 from hf_decentral.tools.text.pretraining import STREAM_VALIDATION_CONTEXTS
+from hf_decentral.tools.text.readers import read_json_object
 from hf_decentral.utils.log import warn_once_per_terminal
 
 # `fused` is listed although a checkpoint restores it: the gradient scaler depends on the optimizer as built.
@@ -64,16 +64,16 @@ def is_checkpoint_of_run(checkpoint: Path, step: int, state: Any) -> bool:
     Its folder may also hold checkpoints of other runs, and of steps that a resumed run has taken again.
     """
     launches = state.stateful_callbacks[_STATE_KEY]["attributes"]["launches"]
-    saved = upgrade_kept_flags(_read_saved_flags(checkpoint / "trainer_state.json") or {})
+    saved = upgrade_kept_flags(read_saved_flags(checkpoint / "trainer_state.json") or {})
     expected = [launch for launch, first_step in launches if first_step < step]
     found = [launch for launch, first_step in saved["launches"] if first_step < step]
     return step <= state.global_step and found == expected
 
 
-def _read_saved_flags(record: Path) -> Mapping[str, Any] | None:
-    try:
-        saved = dict(json.loads(record.read_text(encoding="utf-8")))
-    except (OSError, ValueError, TypeError):
+def read_saved_flags(record: Path) -> Mapping[str, Any] | None:
+    """Return the flags in a record, as they were stored."""
+    saved = read_json_object(record)
+    if saved is None:
         return None  # the code that resumes the run reports a missing or damaged file
     # trainer_state.json has the flags under this callback's name, and settings.json at its top level.
     callbacks = saved.get("stateful_callbacks") or {}
@@ -82,7 +82,7 @@ def _read_saved_flags(record: Path) -> Mapping[str, Any] | None:
 
 def _gather_saved_flags(record: Path | None) -> Mapping[str, Any] | None:
     """Return the flags of the first worker that can read its record. Collective."""
-    gathered = gather_if_distributed(_read_saved_flags(record) if record else None)
+    gathered = gather_if_distributed(read_saved_flags(record) if record else None)
     found = [flags for flags in gathered if flags is not None]
     if not found:
         return None

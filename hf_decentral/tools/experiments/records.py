@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 from hf_decentral.job.checkpoint.directory import CheckpointDir
 from hf_decentral.migrations import RUN_VERSION, RUN_VERSION_KEY, upgrade_job
+from hf_decentral.tools.text.readers import read_json_object
 from hf_decentral.utils.files import to_jsonable, write_json
 
 RECORD = "job.json"  # in a run's folder: its settings
@@ -21,9 +21,8 @@ def read_record(folder: Path, recipe: Mapping[str, str] | None = None) -> dict[s
     Args:
         recipe: the run's settings that come from a bundled recipe, to complete an older record.
     """
-    try:
-        record = dict(json.loads((folder / RECORD).read_text(encoding="utf-8")))
-    except (OSError, ValueError, TypeError):
+    record = read_json_object(folder / RECORD)
+    if record is None:
         return None
     return upgrade_job(record, folder / RECORD, recipe or {})
 

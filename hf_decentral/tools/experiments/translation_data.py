@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import logging
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -12,12 +11,14 @@ import xxhash
 
 from hf_decentral.errors import DataError
 from hf_decentral.tools.experiments import identity, translation_languages
+from hf_decentral.tools.experiments.kept_flags import read_saved_flags
 from hf_decentral.tools.experiments.translation_scores import check_scoring
 from hf_decentral.tools.text import load_pairs
 from hf_decentral.tools.text.direction import Direction
 from hf_decentral.tools.text.held_out import hold_out_missing_splits
 from hf_decentral.tools.text.languages import describe_direction
 from hf_decentral.tools.text.paper_protocol import hold_out_training_pairs
+from hf_decentral.tools.text.readers import read_json_object
 
 logger = logging.getLogger(__name__)
 
@@ -134,11 +135,10 @@ def _check_model_has_not_seen_held_out_pairs(settings: Any, pairs: dict[str, Any
     if not (folder / "training_args.bin").exists() or settings.resume_from_checkpoint:
         return
     # A checkpoint records its training pairs, and a finished run all of its splits.
-    callbacks = _read_record(folder / "trainer_state.json").get("stateful_callbacks") or {}
-    recorded = callbacks.get("KeptFlags", {}).get("attributes", {})
+    recorded = read_saved_flags(folder / "trainer_state.json") or {}
     trained_pairs = recorded.get("training_pairs")
     run_folder = folder.parent if folder.name.startswith("checkpoint-") else folder
-    summary = _read_record(run_folder / "summary.json")
+    summary = read_json_object(run_folder / "summary.json") or {}
     sample = set((recorded.get("training_sample") or summary.get("training_sample") or "").split())
     limits = {
         name: summary.get("settings", {}).get(name) for name in ("max_eval_samples", "max_predict_samples")
@@ -165,14 +165,6 @@ def _check_model_has_not_seen_held_out_pairs(settings: Any, pairs: dict[str, Any
         "expected pairs that the model has not seen",
         "give such pairs as --test_file and leave out --hold_out, or train the model again with --hold_out",
     )
-
-
-def _read_record(path: Path) -> dict[str, Any]:
-    """Return a JSON file's object; empty if it is missing or damaged."""
-    try:
-        return dict(json.loads(path.read_text(encoding="utf-8")))
-    except (OSError, ValueError, TypeError):
-        return {}
 
 
 def _log_pairs(direction: Direction, splits: Mapping[str, Any]) -> None:

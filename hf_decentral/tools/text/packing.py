@@ -31,6 +31,7 @@ from tqdm import tqdm
 
 from hf_decentral.errors import DataError
 from hf_decentral.tools.text.corpus import Corpus, make_empty_dataset_error
+from hf_decentral.tools.text.readers import read_json_object
 from hf_decentral.utils.files import write_atomically
 
 logger = logging.getLogger(__name__)
@@ -107,10 +108,7 @@ def _list_builds(folder: Path) -> list[Path]:
 
 
 def _read_progress(build: Path) -> dict[str, list[int]]:
-    try:
-        return dict(json.loads((build / _PROGRESS).read_text()))
-    except (OSError, ValueError, TypeError):
-        return {}
+    return read_json_object(build / _PROGRESS) or {}
 
 
 def _take_over_builds(folder: Path, temporary: Path) -> None:

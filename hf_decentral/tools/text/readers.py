@@ -127,6 +127,14 @@ def read_json_records(path: Path) -> Iterator[tuple[int, dict[str, Any]]]:
         yield number, value
 
 
+def read_json_object(path: Path) -> dict[str, Any] | None:
+    """Return the object in a JSON file of a cache or a run; None if the file is missing or damaged."""
+    try:
+        return dict(json.loads(path.read_text(encoding="utf-8")))
+    except (OSError, ValueError, TypeError):
+        return None
+
+
 def _get_max_json_object_length(path: Path) -> int:
     return TABLE_CHARACTERS if decoding.get_extension(path) == ".json" else ROW_CHARACTERS
 

@@ -18,6 +18,7 @@ from typing import Any
 from hf_decentral.errors import DataError
 from hf_decentral.tools.text import hub, packing
 from hf_decentral.tools.text.corpus import Corpus, open_corpus
+from hf_decentral.tools.text.readers import read_json_object
 from hf_decentral.tools.text.tokenizer import load_tokenizer
 
 logger = logging.getLogger(__name__)
@@ -153,7 +154,4 @@ class TextSource:
 
 def _read_record(folder: Path) -> dict[str, Any]:
     """Return a folder's record; empty if it is missing or damaged."""
-    try:
-        return dict(json.loads((folder / _RECORD).read_text()))
-    except (OSError, ValueError, TypeError):
-        return {}
+    return read_json_object(folder / _RECORD) or {}
