@@ -15,16 +15,10 @@ TRANSLATION = "translation"
 
 
 class JsonNumberText(str):
-    """The text of a JSON number, as a ``str`` subclass so that readers can detect all-numeric columns."""
+    """The text of a JSON number, as a ``str`` subclass so that readers can detect all-numeric columns.
 
-
-class FloatWithSourceText(float):
-    """A float parsed from JSON that keeps its original text, so that ``1.50`` does not become ``1.5`` in a
-    sentence.
+    Floats are parsed into it, so that ``1.50`` does not become ``1.5`` in a sentence.
     """
-
-    def __init__(self, text: str) -> None:
-        self.text = text
 
 
 @dataclass(frozen=True)
@@ -76,18 +70,14 @@ class ColumnSelection:
         """
         nested = row.get(self.find_matching_key(TRANSLATION, row)) if self.languages else None
         kind, cells = ("language", nested) if isinstance(nested, dict) else ("column", row)
-        keys = [self.find_matching_key(name, cells) for name in self.names]
-        return [
-            (numbers and _number_to_text(cells.get(key)))
-            or get_cell_text(cells, key, location, kind, self.advice)
-            for key in keys
-        ]
-
-
-def _number_to_text(value: Any) -> JsonNumberText | None:
-    if isinstance(value, FloatWithSourceText):
-        return JsonNumberText(value.text)
-    return JsonNumberText(value) if type(value) is int else None  # a bool is an int too
+        texts: list[str] = []
+        for name in self.names:
+            key = self.find_matching_key(name, cells)
+            if numbers and type(cells.get(key)) is int:  # a bool is an int too
+                texts.append(JsonNumberText(cells[key]))
+            else:
+                texts.append(get_cell_text(cells, key, location, kind, self.advice))
+        return texts
 
 
 def _normalize_column_name(name: str) -> str:

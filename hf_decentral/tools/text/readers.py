@@ -21,7 +21,7 @@ from typing import Any
 
 from hf_decentral.errors import DataError
 from hf_decentral.tools.text import decoding, delimited
-from hf_decentral.tools.text.columns import ColumnSelection, FloatWithSourceText, JsonNumberText
+from hf_decentral.tools.text.columns import ColumnSelection, JsonNumberText
 
 logger = logging.getLogger(__name__)
 
@@ -36,7 +36,7 @@ TABLE_CHARACTERS = 1 << 30
 SAMPLE_ROWS = 1_000
 
 # Not strict: accepts raw control characters in strings.
-_DECODER = json.JSONDecoder(strict=False, parse_float=FloatWithSourceText)
+_DECODER = json.JSONDecoder(strict=False, parse_float=JsonNumberText)
 _NOT_JSON_LINES = re.compile(r"\s*(?:\[\s*[{\]]|\{\s*\n|\{.*[\[{] *\r?\n)")
 _NEXT_VALUE = re.compile(r"[^\s,]|\Z")
 
