@@ -148,8 +148,7 @@ def _check_prefix(values: Values, found: Direction) -> Iterator[str]:
 def _open_pairs(values: Values, found: Direction) -> dict[str, Iterator[list[str]]]:
     text = {name: str(value) for name, value in values.items() if value is not None}
     return pairs.open_local_pairs(
-        (found.source_lang, found.target_lang),
-        (found.source_column, found.target_column),
+        found,
         text.get("dataset_name"),
         text.get("dataset_config_name"),
         **{split: text.get(f"{split}_file") for split in ("train", "validation", "test")},

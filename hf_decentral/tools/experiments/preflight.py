@@ -96,10 +96,8 @@ def _download_from_hub(script: ModuleType, arguments: list[str]) -> None:
         return
 
     direction = find_direction(vars(settings), may_download=True)
-    languages = (direction.source_lang, direction.target_lang)
-    columns = (direction.source_column, direction.target_column)
     pairs.download_pairs(
-        languages, columns, settings.dataset_name, settings.dataset_config_name, settings.dataset_revision
+        direction, settings.dataset_name, settings.dataset_config_name, settings.dataset_revision
     )
     if settings.model and not Path(settings.model).exists():
         load_seq2seq_model_and_tokenizer(settings.model)

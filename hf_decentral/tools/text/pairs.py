@@ -21,6 +21,7 @@ import numpy as np
 from hf_decentral.errors import DataError, SettingsError, out_of_range_error
 from hf_decentral.tools.text import corpus, decoding, folders, hub, packing, pair_cache, parallel, readers
 from hf_decentral.tools.text.columns import ColumnSelection
+from hf_decentral.tools.text.direction import Direction
 
 logger = logging.getLogger(__name__)
 
@@ -103,22 +104,22 @@ def load_pairs(
     columns = _choose_source_target_columns(source_lang, target_lang, source_column, target_column)
     columns = replace(columns, strict=strict)
     files = _validate_split_paths(dataset_name, columns, train=train, validation=validation, test=test)
-    if dataset_name is not None:
-        splits = _load_pairs_from_dataset(dataset_name, dataset_config, columns, limit, revision)
-    else:
+    if dataset_name is None:
         splits = {split: _load_pairs_from_files([path], columns, limit) for split, path in files.items()}
         splits = splits or _load_bundled_pairs(source_lang, target_lang, limit)
+    else:
+        found = _find_dataset_files(dataset_name, dataset_config, columns)
+        splits = {split: _load_pairs_from_files(paths, columns, limit) for split, paths in found.items()}
+        if not splits:
+            name, config = _split_name_and_config(dataset_name, dataset_config, columns)
+            splits = _load_hub_pairs(name, config, columns, limit, revision)
     if "train" in splits:
         splits["train"] = _drop_blank_pairs(splits["train"], str(files.get("train", dataset_name)))
     return datasets.DatasetDict(splits)
 
 
 def open_local_pairs(
-    languages: tuple[str, str],
-    column_names: tuple[str | None, str | None],
-    dataset_name: str | None,
-    dataset_config: str | None,
-    **files: str | None,
+    direction: Direction, dataset_name: str | None, dataset_config: str | None, **files: str | None
 ) -> dict[str, Iterator[list[str]]]:
     """Return lazy readers of the splits that :func:`load_pairs` would read from files, without its cache.
 
@@ -127,7 +128,7 @@ def open_local_pairs(
     Raises:
         DataError, SettingsError: as :func:`load_pairs`.
     """
-    columns = _choose_source_target_columns(*languages, *column_names)
+    columns = _choose_source_target_columns(*direction)
     splits = {split: [path] for split, path in _validate_split_paths(dataset_name, columns, **files).items()}
     if dataset_name is not None:
         splits = _find_dataset_files(dataset_name, dataset_config, columns)
@@ -140,15 +141,11 @@ def open_local_pairs(
 
 
 def download_pairs(
-    languages: tuple[str, str],
-    column_names: tuple[str | None, str | None],
-    dataset_name: str | None,
-    dataset_config: str | None,
-    revision: str | None,
+    direction: Direction, dataset_name: str | None, dataset_config: str | None, revision: str | None
 ) -> None:
     """Download the dataset that :func:`load_pairs` would read, if it is on the Hub."""
     if dataset_name and hub.get_hub_id(dataset_name):
-        columns = _choose_source_target_columns(*languages, *column_names)
+        columns = _choose_source_target_columns(*direction)
         name, config = _split_name_and_config(dataset_name, dataset_config, columns)
         hub.load_splits(name, config, revision=revision, cells_as_text=True)
 
@@ -275,19 +272,20 @@ def _normalize_pair_texts(pairs: list[list[str]]) -> dict[str, list[str]]:
     }
 
 
-def _load_pairs_from_dataset(
-    name: str, config: str | None, columns: ColumnSelection, limit: int | None, revision: str | None
-) -> dict[str, Any]:
-    if files := _find_dataset_files(name, config, columns):
-        return {split: _load_pairs_from_files(paths, columns, limit) for split, paths in files.items()}
-    return _load_hub_pairs(*_split_name_and_config(name, config, columns), columns, limit, revision)
-
-
 def _split_name_and_config(name: str, config: str | None, columns: ColumnSelection) -> tuple[str, str | None]:
-    if config is None and not Path(name).expanduser().is_dir():
-        name, _, suffix = name.partition(":")
-        config = suffix or _infer_wmt_config_name(name, columns)
-    return name, config
+    """Split ``NAME[:CONFIG]``. For WMT, the languages give the default: ``de-en`` in either direction."""
+    if config is not None or Path(name).expanduser().is_dir():
+        return name, config
+    name, _, config = name.partition(":")
+    others = {re.split("[_-]", language)[0] for language in columns.names} - {"en"}
+    if (
+        not config
+        and hub.resolve_dataset_id(name).startswith("wmt/")
+        and columns.languages
+        and len(others) == 1
+    ):
+        config = f"{others.pop()}-en"
+    return name, config or None
 
 
 def _find_dataset_files(name: str, config: str | None, columns: ColumnSelection) -> dict[str, list[Path]]:
@@ -305,16 +303,6 @@ def _find_dataset_files(name: str, config: str | None, columns: ColumnSelection)
             "check the path",
         )
     return {}
-
-
-def _infer_wmt_config_name(name: str, columns: ColumnSelection) -> str | None:
-    """Return a WMT dataset's config name for the two languages, such as ``de-en`` for either direction; None
-    for other datasets.
-    """
-    others = {re.split("[_-]", language)[0] for language in columns.names} - {"en"}
-    if hub.resolve_dataset_id(name).startswith("wmt/") and columns.languages and len(others) == 1:
-        return f"{others.pop()}-en"
-    return None
 
 
 def _find_split_files(folder: Path, config: str | None, columns: ColumnSelection) -> dict[str, list[Path]]:
