@@ -20,6 +20,7 @@ from hf_decentral.launch.remote.launch_folder import Launch, LaunchFolder
 from hf_decentral.migrations.tensors import restore_local_weights, split_buffer_residual
 from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
 from hf_decentral.sync.transport.memory import InMemoryTransport
+from hf_decentral.tools.experiments.conditions import Conditions
 from hf_decentral.tools.experiments.kept_flags import choose_stream_validation_tokens
 from hf_decentral.tools.experiments.records import read_record, write_record
 from hf_decentral.tools.experiments.report import load_comparison, write_experiment_index
@@ -70,7 +71,7 @@ def test_a_newer_file_is_refused_with_both_versions(name, tmp_path):
 
 
 def test_a_newer_experiment_is_refused_and_not_called_damaged(tmp_path):
-    write_experiment_index(tmp_path, [], about="", link="none", computed=False, with_paper=False)
+    write_experiment_index(tmp_path, [], Conditions(), with_paper=False)
     path = tmp_path / "experiment.json"
     assert json.loads(path.read_text())["format_version"] == migrations.RUN_VERSION
     path.write_text('{"format_version": 99}')  # a later release may have other keys

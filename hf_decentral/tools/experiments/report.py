@@ -6,7 +6,7 @@ import json
 import os
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -217,22 +217,11 @@ def compare_run_folders(
 
 
 def write_experiment_index(
-    folder: Path,
-    folders_by_method: Sequence[Group],
-    *,
-    about: str,
-    link: str,
-    computed: bool,
-    with_paper: bool,
-    diverged: Sequence[Path] = (),
+    folder: Path, folders_by_method: Sequence[Group], conditions: Conditions, with_paper: bool
 ) -> None:
-    """Write ``experiment.json``, which lists each method's run folders so that they can be compared again
-    later. It also names the run folders in ``diverged``, whose methods are missing.
-    """
+    """Write ``experiment.json``, which lists each method's run folders so that they can be compared again."""
     methods = [{"label": label, "runs": [run.name for run in runs]} for label, runs in folders_by_method]
-    links = {"link": link, "computed_link": link if computed else None}
-    index = {"about": about, **links, "with_paper": with_paper, "methods": methods}
-    write_record(folder / INDEX, index | {"diverged": [run.name for run in diverged]})
+    write_record(folder / INDEX, asdict(conditions) | {"with_paper": with_paper, "methods": methods})
 
 
 def load_comparison(folders: Sequence[Path], join: bool = False) -> MethodComparison:

@@ -16,6 +16,7 @@ from hf_decentral.errors import DivergenceError, LaunchError, unknown_name_error
 from hf_decentral.job.config.strategy import AUTO, COMPRESSION
 from hf_decentral.tools.bench.launch import exit_on_signals
 from hf_decentral.tools.experiments import catalog, launchers, link_limit, report
+from hf_decentral.tools.experiments.conditions import Conditions
 from hf_decentral.tools.experiments.experiment import Experiment, TrainingJob
 from hf_decentral.tools.experiments.launchers import LocalLauncher
 from hf_decentral.tools.experiments.locks import lock_folder
@@ -513,9 +514,10 @@ class ExperimentRunner:
             if self.only and unfinished:
                 self._print(f"# The report follows when these are finished too: {', '.join(unfinished)}")
             elif variants:
-                self._write_report(
-                    variants, [run.job.folder for run in diverged], setup_text, estimated_times
-                )
+                link = self.experiment.link
+                diverged_names = tuple(run.job.folder.name for run in diverged)
+                conditions = Conditions(setup_text, link, link if estimated_times else None, diverged_names)
+                self._write_report(variants, conditions)
         if diverged:
             names = ", ".join(run.job.folder.name for run in diverged)
             rate = "lr" if self.experiment.task == "gpt2" else "learning_rate"
@@ -525,27 +527,16 @@ class ExperimentRunner:
                 f"lower the learning rate, with --overwrite --set {diverged[0].job.variant}:{rate}=X",
             )
 
-    def _write_report(
-        self, variants: Sequence[str], diverged: Sequence[Path], setup_text: str, estimated_times: bool
-    ) -> None:
+    def _write_report(self, variants: Sequence[str], conditions: Conditions) -> None:
         """Print the comparison of these variants' runs, and write its index, JSON and plot."""
         output = self.experiment.output_dir
         jobs = self._list_jobs()
-        link = self.experiment.link
         groups = []
         for name in variants:
             folders = [job.folder for job in jobs if job.variant == name]
             label = self._get_variant_label(name, read_run(folders[0]).get("optim"))
             groups.append((label, folders))
-        report.write_experiment_index(
-            output,
-            groups,
-            about=setup_text,
-            link=link,
-            computed=estimated_times,
-            with_paper=self.with_paper,
-            diverged=diverged,
-        )
+        report.write_experiment_index(output, groups, conditions, self.with_paper)
 
         comparison = report.load_comparison([output])
         files.write_json(self.json, comparison.as_dict())

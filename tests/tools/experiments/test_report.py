@@ -11,6 +11,7 @@ from hf_decentral.cli.report import ReportCommand
 from hf_decentral.errors import DataError, SettingsError
 from hf_decentral.tools.experiments import paper, report, tables
 from hf_decentral.tools.experiments.compare import TIME_TO_LOSS, describe_methods_vs_baseline
+from hf_decentral.tools.experiments.conditions import Conditions
 from hf_decentral.tools.experiments.results import read_run
 from hf_decentral.utils import pictures
 from hf_decentral.utils.files import make_console
@@ -71,7 +72,7 @@ def test_a_gap_that_every_seed_shows_is_not_level(tmp_path):
 def test_the_link_is_related_to_a_real_cluster(tmp_path, link, expected):
     runs = {"a": "allreduce", "b": "aer"}
     groups = [(name, [gpt2(tmp_path / name, [2.0], topology=runs[name], workers=4)]) for name in runs]
-    report.write_experiment_index(tmp_path, groups, about="", link=link, computed=False, with_paper=False)
+    report.write_experiment_index(tmp_path, groups, Conditions(link=link), with_paper=False)
     assert report.load_comparison([tmp_path]).as_dict()["similar_cluster"] == expected
     assert report.load_comparison([tmp_path / "a", tmp_path / "b"]).as_dict()["similar_cluster"] == expected
 
@@ -185,9 +186,7 @@ def write_job(folder, label, topology, seed, loss, about="two hosts"):
     """The output folder of a job that trained one method with one seed."""
     folder.mkdir()
     run = gpt2(folder / "run", [9.0, loss], topology=topology, settings={"seed": seed, "lr": 1e-3})
-    report.write_experiment_index(
-        folder, [(label, [run])], about=about, link="none", computed=False, with_paper=False
-    )
+    report.write_experiment_index(folder, [(label, [run])], Conditions(about), with_paper=False)
     return folder
 
 
