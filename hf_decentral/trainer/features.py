@@ -14,7 +14,9 @@ from hf_decentral.job.config.values import EQUAL
 from hf_decentral.plugin.backend_choice import find_zero_groups
 from hf_decentral.trainer import averaged_weights, reporting
 from hf_decentral.trainer.batches import BatchLockstep
-from hf_decentral.trainer.checkpoints.patches import CheckpointPatches
+from hf_decentral.trainer.checkpoints.read.loader import CheckpointLoader
+from hf_decentral.trainer.checkpoints.read.resumed_step import ResumedStep
+from hf_decentral.trainer.checkpoints.write.triggers import SaveTriggers
 from hf_decentral.trainer.checkpoints.write.writer import TrainerCheckpoints
 from hf_decentral.trainer.console import remove_printers_on_ssh_machine
 from hf_decentral.trainer.evaluation.patches import install_evaluation_loop
@@ -22,7 +24,9 @@ from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.lockstep import SyncedCallbackHandler
 from hf_decentral.trainer.losses import install_for_gossip
 from hf_decentral.trainer.plugin_setup import install_plugin_fallback
+from hf_decentral.trainer.step_end import StepEnd
 from hf_decentral.trainer.stream import StreamedGossipPatches
+from hf_decentral.utils.method_wrappers import install_wrappers
 
 if TYPE_CHECKING:
     from hf_decentral.trainer.trl.interface import TrlTrainer
@@ -32,7 +36,10 @@ class InstalledFeatures(NamedTuple):
     """The features that the Trainer's overrides call."""
 
     batches: BatchLockstep
-    checkpoint_patches: CheckpointPatches
+    saver: TrainerCheckpoints
+    loader: CheckpointLoader
+    save_triggers: SaveTriggers
+    resumed_step: ResumedStep
 
 
 def install_before_init(trainer: PluginTrainer) -> None:
@@ -45,7 +52,7 @@ def install_before_init(trainer: PluginTrainer) -> None:
 
 
 def install_features(
-    trainer: PluginTrainer, batches: BatchLockstep, checkpoint_saver: TrainerCheckpoints
+    trainer: PluginTrainer, batches: BatchLockstep, saver: TrainerCheckpoints
 ) -> InstalledFeatures:
     """Install each feature that this run needs, once the Trainer has its Accelerator and its plugin."""
     plugin = trainer.plugin
@@ -58,30 +65,33 @@ def install_features(
     remove_printers_on_ssh_machine(trainer.callback_handler.callbacks)
     batches.wrap_get_batch_samples()
     install_evaluation_loop(trainer)
-    checkpoint_patches = CheckpointPatches(trainer, checkpoint_saver)
-    checkpoint_patches.install()
+    loader = CheckpointLoader(trainer, saver)
+    save_triggers = SaveTriggers(trainer, saver)
+    step_end = StepEnd(trainer, save_triggers)
+    step_end.install()
+    resumed_step = ResumedStep(trainer, saver, save_triggers, step_end)
+    install_wrappers(trainer, saver.save_model, loader.load_any_weights, loader.load_best_weights)
 
     # The next features serve runs that replace DDP's All-Reduce. Those for gossip wait until a run gossips.
     # The look-ahead is for runs that reduce gradients, which includes an elastic run with plain DDP.
-    streamed_gossip = None
+    before_step: Callable[[], None] = _do_nothing
     if may_gossip:
         streamed_gossip = StreamedGossipPatches(trainer)
         streamed_gossip.wrap_step_start()
+        before_step = streamed_gossip.receive_fragments_and_postpone_send
         install_for_gossip(trainer)
-    before_step = streamed_gossip.receive_fragments_and_postpone_send if streamed_gossip else _do_nothing
     if replaces_ddp and find_zero_groups():
         from hf_decentral.trainer.zero_nodes import ZeroTrainerPatches
 
         # DeepSpeed steps inside backward, before any callback, so these patches call before_step instead.
-        ZeroTrainerPatches(trainer, before_step).install(checkpoint_patches.loader)
-        before_step_in_callbacks: Callable[[], None] = _do_nothing
-    else:
-        before_step_in_callbacks = before_step
+        ZeroTrainerPatches(trainer, before_step).install(loader)
+        before_step = _do_nothing
     if replaces_ddp:
-        _install_synced_callbacks(trainer, before_step_in_callbacks, may_gossip)
+        _install_synced_callbacks(trainer, before_step, may_gossip)
         averaged_weights.install_for_evaluation_and_saving(trainer)
     if may_gossip:
-        checkpoint_patches.wrap_outermost_save_checkpoint()
+        # A subclass's _save_checkpoint must see the averaged weights, also if the script calls it.
+        install_wrappers(trainer, save_triggers.run_inside_save)
     if replaces_ddp or (plugin.elastic and plugin.handler.reduces_gradients):
         averaged_weights.install_for_training(trainer)
 
@@ -97,20 +107,14 @@ def install_features(
     if plugin.elastic is not None:
         from hf_decentral.trainer.elastic import ElasticTrainerPatches
 
-        ElasticTrainerPatches(
-            trainer,
-            plugin.elastic,
-            checkpoint_patches.loader,
-            checkpoint_patches.save_triggers,
-            checkpoint_patches.resumed_step,
-        ).install()
+        ElasticTrainerPatches(trainer, plugin.elastic, loader, save_triggers, resumed_step).install()
     if splits_one_batch:
         from hf_decentral.trainer.same_batch import SameBatchPatches
 
         SameBatchPatches(trainer).install()
 
     reporting.install_timers(trainer)
-    return InstalledFeatures(batches, checkpoint_patches)
+    return InstalledFeatures(batches, saver, loader, save_triggers, resumed_step)
 
 
 def _install_synced_callbacks(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -32,8 +32,7 @@ class TrainerLifecycle:
 
     def __init__(self, trainer: PluginTrainer, features: InstalledFeatures) -> None:
         self._trainer = trainer
-        self._batches = features.batches
-        self._checkpoint_patches = features.checkpoint_patches
+        self._features = features
         self._residuals = QuantizationResidualCache()
         self._has_compared_settings = False
 
@@ -55,7 +54,7 @@ class TrainerLifecycle:
 
         try:
             self._record_unknown_code()  # It decides whether a checkpoint's stream is taken up.
-            with self._checkpoint_patches.loader.resume(resume_from_checkpoint) as call:
+            with self._features.loader.resume(resume_from_checkpoint) as call:
                 self._match_optimizer_to_checkpoint(call.checkpoint, gather)
                 self._begin_train_call(call.checkpoint)
                 with trainer.plugin.translate_errors(), self._watch_training(call, *args, **kwargs):
@@ -79,7 +78,7 @@ class TrainerLifecycle:
 
         trainer = self._trainer
         trainer._report_global_batch(loader)
-        self._batches.resume_iterable_dataset(loader, checkpoint)
+        self._features.batches.resume_iterable_dataset(loader, checkpoint)
         if trainer.accelerator.device.type == "cuda" and not trainer._is_plain_ddp:
             from hf_decentral.trainer.bucket_views import use_bucket_views_if_safe
 
@@ -98,15 +97,15 @@ class TrainerLifecycle:
         losses.watch_loss_factor(trainer)
         self._residuals.restore(plugin.handler, trainer.model)
         trainer._worker_metrics.reset_counters(plugin)
-        self._checkpoint_patches.saver.record_layout_and_check_disk_space()
+        self._features.saver.record_layout_and_check_disk_space()
         return prepared
 
     def finalize_training(self, original: Method, /, *args: Any, **kwargs: Any) -> Any:
         """Finish training, leaving the averaged weights (or the best checkpoint) in every worker's model."""
         trainer = self._trainer
         # The first epoch finishes a resumed step, but a resumed run may have had no epoch left.
-        self._checkpoint_patches.resumed_step.finish()
-        self._checkpoint_patches.loader.share_best_checkpoint()
+        self._features.resumed_step.finish()
+        self._features.loader.share_best_checkpoint()
         if not trainer._is_plain_ddp:
             if trainer.plugin.handler.replicas_differ:
                 losses.correct_unlogged_loss(trainer)
@@ -114,7 +113,7 @@ class TrainerLifecycle:
             trainer.plugin.average_parameters()
 
         # With save_total_limit=1 the stock method deletes a checkpoint, which has to happen on each disk.
-        with self._checkpoint_patches.saver.set_should_save_on_writer_ranks():
+        with self._features.saver.set_should_save_on_writer_ranks():
             return original(*args, **kwargs)
 
     def _record_unknown_code(self) -> None:
@@ -150,7 +149,7 @@ class TrainerLifecycle:
                 trainer.model_wrapped = trainer.model
             return
         self._residuals.store(trainer.plugin.handler, None if checkpoint else trainer.optimizer)
-        self._batches.forget_end_of_data()
+        self._features.batches.forget_end_of_data()
         trainer.model_wrapped = trainer.model
 
     @contextmanager
@@ -158,11 +157,8 @@ class TrainerLifecycle:
         self, call: TrainCall, trial: Any = None, ignore_keys_for_eval: Any = None, **_: Any
     ) -> Iterator[None]:
         """Tell the features that ``train()`` runs in this context. It passes its own arguments on."""
-        with ExitStack() as stack:
-            stack.enter_context(
-                self._checkpoint_patches.resumed_step.watch(call.checkpoint, ignore_keys_for_eval)
-            )
-            stack.enter_context(
-                self._checkpoint_patches.save_triggers.watch_signals_and_lost_machines(call, trial)
-            )
+        with (
+            self._features.resumed_step.watch(call.checkpoint, ignore_keys_for_eval),
+            self._features.save_triggers.watch_signals_and_lost_machines(call, trial),
+        ):
             yield

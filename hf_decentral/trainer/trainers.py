@@ -3,10 +3,9 @@
 Each override calls the module that owns its job. features.py lists the wrappers that a run sets on the
 instance besides. With plain All-Reduce, or one worker, training is that of the stock Trainer.
 
-Two attributes serve checkpoints. ``_checkpoint_saver`` writes the files. ``_checkpoint_patches`` decides when
-to save, and loads. After a machine failure, checkpoints/rescue/last_step.py copies the Trainer and replaces
-only the saver of these two. So the overrides that write files must use ``_checkpoint_saver`` directly:
-``_checkpoint_patches.saver`` would still belong to the original Trainer.
+After a machine failure, checkpoints/rescue/last_step.py copies the Trainer and replaces only its
+``_checkpoint_saver``. So the overrides that write files must use that one: ``_decentral_features`` would
+still belong to the original Trainer.
 """
 
 from __future__ import annotations
@@ -20,6 +19,7 @@ import torch
 from transformers import Seq2SeqTrainer, Trainer, TrainingArguments
 
 from hf_decentral.job.checkpoint.disks import Gather
+from hf_decentral.job.checkpoint.source import Source
 from hf_decentral.optimizers import table
 from hf_decentral.plugin.launch import check_accelerate_prepares_model
 from hf_decentral.plugin.plugin import DecentralizedPlugin
@@ -80,7 +80,7 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         upstream.warn_if_loss_is_divided_twice(self)
 
         installed = features.install_features(trainer, self._decentral_batches, self._checkpoint_saver)
-        self._checkpoint_patches = installed.checkpoint_patches
+        self._decentral_features = installed
         self._decentral_lifecycle = TrainerLifecycle(trainer, installed)
 
     def create_accelerator_and_postprocess(self) -> None:
@@ -128,7 +128,7 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
     def _run_epoch(self, *args: Any, **kwargs: Any) -> None:
         # A resumed run first makes up for a postponed evaluation, whose callbacks may end the training. The
         # epoch is then skipped, since the stock Trainer would take one more step.
-        if not self._checkpoint_patches.resumed_step.has_ended_training:
+        if not self._decentral_features.resumed_step.has_ended_training:
             super()._run_epoch(*args, **kwargs)
 
     def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:
@@ -211,9 +211,10 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
     # ---- checkpoints ----
 
     def _save_checkpoint(self, model: Any, trial: Any = None, *args: Any, **kwargs: Any) -> None:
-        # Under gossip, wrap_outermost_save_checkpoint() has already opened the save, around any subclass's
-        # override. Otherwise this call opens it, as when a script calls this method directly.
-        self._checkpoint_patches.run_inside_save(self._save_stock_checkpoint, model, trial, *args, **kwargs)
+        # Under gossip, a wrapper on the instance has already opened the save, around any subclass's override.
+        # Otherwise this call opens it, as when a script calls this method directly.
+        save_triggers = self._decentral_features.save_triggers
+        save_triggers.run_inside_save(self._save_stock_checkpoint, model, trial, *args, **kwargs)
 
     def _save_stock_checkpoint(self, *args: Any, **kwargs: Any) -> None:
         self._checkpoint_saver.write_stock_files(partial(super()._save_checkpoint, *args, **kwargs))
@@ -233,15 +234,18 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
 
     @_skip_override_under_plain_ddp
     def _load_from_checkpoint(self, resume_from_checkpoint: str, model: Any = None) -> None:
-        loader = self._checkpoint_patches.loader
+        loader = self._decentral_features.loader
         loader.load_model(super()._load_from_checkpoint, resume_from_checkpoint, model)
 
     def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
-        self._checkpoint_patches.load_optimizer(super()._load_optimizer_and_scheduler, checkpoint)
+        if checkpoint is not None:
+            self._decentral_features.loader.load_optimizer(super()._load_optimizer_and_scheduler, checkpoint)
 
     @_skip_override_under_plain_ddp
     def _load_scaler(self, checkpoint: str | None) -> None:
-        self._checkpoint_patches.load_scaler(super()._load_scaler, checkpoint)
+        # Where each worker has loaded its own state, that included its scaler.
+        if checkpoint is None or self._decentral_features.loader.source is not Source.WORKER_STATES:
+            super()._load_scaler(checkpoint)
 
 
 class DecentralizedTrainer(DecentralizedTrainerMixin, Trainer):

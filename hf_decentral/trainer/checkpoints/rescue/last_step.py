@@ -118,8 +118,8 @@ def write_model_and_optimizer(trainer: PluginTrainer, folder: Path) -> None:
     """
     alone: Any = copy.copy(trainer)  # the main thread may be using the original
     alone.args = copy.copy(trainer.args)
-    # Of the copy's two checkpoint attributes, only the saver is replaced. Its _checkpoint_patches still act
-    # on the original Trainer, so the methods that are called below must not use them.
+    # The copy's _decentral_features still act on the original Trainer, so the methods that are called below
+    # must not use them.
     alone._checkpoint_saver = TrainerCheckpoints(alone)
     alone.args.distributed_state = None
     alone.accelerator = Overlay(

@@ -28,6 +28,7 @@ from hf_decentral.trainer.consensus import StepTimer
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.lockstep import SyncedCallbackHandler
 from hf_decentral.utils.log import print_status
+from hf_decentral.utils.method_wrappers import Method, TrainerLayer, wraps_method
 from hf_decentral.utils.patching import temporarily_set_attributes
 
 if TYPE_CHECKING:
@@ -161,6 +162,22 @@ class SaveTriggers:
             self._signals.save_and_exit(save, call)
 
     # ---- saving ----
+
+    @wraps_method(TrainerLayer.AVERAGED_WEIGHTS, "_save_checkpoint")
+    def run_inside_save(
+        self, original: Method, model: Any, trial: Any = None, *args: Any, **kwargs: Any
+    ) -> None:
+        """Run a ``_save_checkpoint`` inside a save of all workers, beginning one unless it has begun.
+
+        Under gossip, one call passes here twice. The wrapper on the instance comes first, so that a
+        subclass's override runs with the averaged weights. The mixin's ``_save_checkpoint`` follows, and then
+        finds the save begun; it is needed for the runs that have no such wrapper.
+        """
+        write = partial(original, model, trial, *args, **kwargs)
+        if self._checkpoints.is_saving:
+            write()
+        else:
+            self.save_scheduled(write, trial)
 
     def save_scheduled(self, write: Callable[[], None], trial: Any) -> None:
         """Save because the Trainer, a callback or the script asks for it. Collective."""
