@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any
 
 from transformers.trainer_jit_checkpoint import JITCheckpointCallback
 
-from hf_decentral.job.balance.heads import is_method_defined_in
 from hf_decentral.job.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
 from hf_decentral.job.checkpoint.position import ScriptPosition
 from hf_decentral.job.checkpoint.preemption import StopSignalCoordinator
@@ -23,7 +22,7 @@ from hf_decentral.job.checkpoint.rescue import RescueFolder
 from hf_decentral.trainer.checkpoints.read.train_calls import TrainCall
 from hf_decentral.trainer.checkpoints.write.disk_space import warn_of_unneeded_worker_files
 from hf_decentral.trainer.checkpoints.write.worker_files import has_optimizer_state
-from hf_decentral.trainer.checkpoints.write.writer import SaveReason, SaveRequest, TrainerCheckpoints
+from hf_decentral.trainer.checkpoints.write.writer import SaveReason, TrainerCheckpoints
 from hf_decentral.trainer.consensus import StepTimer
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.lockstep import SyncedCallbackHandler
@@ -231,18 +230,12 @@ class SaveTriggers:
         Args:
             write: a call of ``_save_checkpoint``, which may be a script's own.
         """
-        checkpoints = self._checkpoints
         folder = self._checkpoints.get_current_step_folder(trial)
-        has_custom_save = not is_method_defined_in(self._trainer, "_save_checkpoint", ())
         self.saves += 1
         if self.rescuer:
             self.rescuer.mark()
 
-        request = SaveRequest(reason, folder, trial, self.script_position, due, has_custom_save)
-        with checkpoints.open_save_and_upload_after(request) as save:
-            outcome = checkpoints.write_checkpoint_files(save, write)
-            checkpoints.commit_or_roll_back(save, outcome)
-            checkpoints.delete_old_checkpoints(save, outcome)
+        outcome = self._checkpoints.save(reason, folder, trial, self.script_position, due, write)
 
         if outcome.has_files:
             self._folder_to_compare = folder

@@ -1,7 +1,7 @@
 """Write a Trainer's checkpoints, whatever a subclass or script makes of ``_save_checkpoint``.
 
-``SaveTriggers.save`` calls the stages in order. The Trainer's own save runs inside
-``write_checkpoint_files``, and calls back into this module for the model, the optimizer and the random
+``TrainerCheckpoints.save`` runs the stages in order. The Trainer's own save runs inside
+``_write_checkpoint_files``, and calls back into this module for the model, the optimizer and the random
 state.
 """
 
@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, cast
 
 from hf_decentral.errors import CheckpointError
+from hf_decentral.job.balance.heads import is_method_defined_in
 from hf_decentral.job.checkpoint import disks, missing, replicas, workers
 from hf_decentral.job.checkpoint.commit import CheckpointWriter
 from hf_decentral.job.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
@@ -68,22 +69,6 @@ class SaveReason(Enum):
         return self in (SaveReason.SCHEDULE, SaveReason.POSTPONED)
 
 
-class SaveRequest(NamedTuple):
-    """A checkpoint to save.
-
-    Attributes:
-        postponed_flags: the flags of TrainerControl, such as ``should_evaluate``, that a resume must serve.
-        has_custom_save: whether a subclass's or script's code runs around the stock save.
-    """
-
-    reason: SaveReason
-    folder: Path
-    trial: Any
-    position: ScriptPosition
-    postponed_flags: frozenset[str]
-    has_custom_save: bool
-
-
 class SaveOutcome(NamedTuple):
     """What a call of ``_save_checkpoint`` has done. A subclass may skip the save, or rename its folder."""
 
@@ -99,12 +84,15 @@ class SaveInProgress:
     """The state of one save, from its beginning to the rotation.
 
     Attributes:
+        has_custom_save: whether a subclass's or script's code runs around the stock save.
         user_arguments: the user's values of the training arguments that the save overrides.
         errors: the errors to raise after the collectives; None while errors are not deferred.
         has_called_save_model: whether this rank has called ``save_model``, which may be collective.
     """
 
-    request: SaveRequest
+    reason: SaveReason
+    trial: Any
+    has_custom_save: bool
     writer: CheckpointWriter
     gather: disks.Gather
     state_files: TrainingStateFiles
@@ -142,8 +130,36 @@ class TrainerCheckpoints:
     def reset_saves_and_elect_writers(self) -> None:
         """Forget the saves of an earlier ``train()``, and choose each disk's writer rank. Collective."""
         self._saved_folders = []
-        if self._trainer.plugin.processes > 1:
-            self._elect_writer_rank_per_disk()
+        if self._trainer.plugin.processes == 1:
+            return
+
+        args = self._trainer.args
+        handler = self._trainer.plugin.handler
+        folder = str(args.output_dir)
+        library = self._get_library_that_writes_shards()
+        writers = disks.elect_one_writer_per_disk(Path(folder), args.process_index, handler.gather)
+        self._writer_ranks = None if library else writers
+        self._num_disks = len(writers)
+        model_saver.shares_disk = not self.is_writer
+
+        if args.process_index == 0 and not library:
+            is_one_disk_enough = workers.has_identical_replicas(handler)
+            # The model is None between the trials of a hyperparameter search.
+            model = self._trainer.model
+            saves_on_each_host = (
+                args.save_on_each_node or model is None or model_saver.can_take_over_save(model, folder)
+            )
+            saves_model = self._trainer.plugin.stock_files.has_model_file
+            disks.warn_if_disks_not_shared(
+                folder, len(writers), saves_on_each_host, is_one_disk_enough, saves_model
+            )
+        elif args.process_index == 0 and len(writers) > 1:
+            logger.warning(
+                "The machines do not share %r. %s writes its own checkpoints, which may not resume without a "
+                "shared folder.",
+                folder,
+                library,
+            )
 
     def record_layout_and_check_disk_space(self) -> None:
         """Record the sharding layout, which a save after a machine failure needs, and check the disk space.
@@ -191,37 +207,54 @@ class TrainerCheckpoints:
 
     # ---- the stages of a save ----
 
-    @contextmanager
-    def open_save_and_upload_after(self, request: SaveRequest) -> Iterator[SaveInProgress]:
-        """Yield a save whose folder is ready to be written, and upload that folder afterwards. Collective."""
+    def save(
+        self,
+        reason: SaveReason,
+        folder: Path,
+        trial: Any,
+        position: ScriptPosition,
+        postponed_flags: frozenset[str],
+        save_checkpoint: Callable[[], None],
+    ) -> SaveOutcome:
+        """Write and commit the checkpoint ``folder``, delete old ones, and upload it. Collective.
+
+        Args:
+            postponed_flags: those of TrainerControl, such as ``should_evaluate``, that a resume must serve.
+        """
         trainer = self._trainer
         args = self._trainer.args
-        folders_to_upload = list[str]()
         gather = trainer._make_desync_detecting_gather("a checkpoint")
         writer = CheckpointWriter(
-            request.folder, args.process_index, gather, in_place=True, is_stock=self.has_only_stock_files
+            folder, args.process_index, gather, in_place=True, is_stock=self.has_only_stock_files
         )
-
+        has_custom_save = not is_method_defined_in(trainer, "_save_checkpoint", ())
+        state_files = TrainingStateFiles(trainer, writer)
         user_arguments = {"save_only_model": args.save_only_model, "save_total_limit": args.save_total_limit}
+        save = SaveInProgress(reason, trial, has_custom_save, writer, gather, state_files, user_arguments)
+
+        folders_to_upload = list[str]()
         with (
-            self._override_trainer_settings_for_save(request),
+            self._override_trainer_settings_for_save(reason, position),
             suspend_model_saver(),
             temporarily_set_attributes(trainer, _push_from_checkpoint=folders_to_upload.append),
+            temporarily_set_attributes(self, _current_save=save),
         ):
-            save = SaveInProgress(
-                request, writer, gather, TrainingStateFiles(trainer, writer), user_arguments
-            )
-            with temporarily_set_attributes(self, _current_save=save):
-                writer.elect_writers_and_create_folder()
-                with writer.wait_for_slow_disks_without_timeout(trainer.plugin.processes):
-                    yield save
+            writer.elect_writers_and_create_folder()
+            with writer.wait_for_slow_disks_without_timeout(trainer.plugin.processes):
+                outcome = self._write_checkpoint_files(save, save_checkpoint)
+                if outcome.has_files:
+                    writer.commit(self._build_manifest(save, outcome, postponed_flags))
+                elif writer.is_writer:
+                    writer.roll_back()
+                self._delete_old_checkpoints(save, outcome)
 
         # The upload to the Hub comes last. During the save, output_dir holds the backup of any overwritten
         # checkpoint, which must not be uploaded.
-        for folder in folders_to_upload:
-            trainer._push_from_checkpoint(folder)
+        for uploaded in folders_to_upload:
+            trainer._push_from_checkpoint(uploaded)
+        return outcome
 
-    def write_checkpoint_files(
+    def _write_checkpoint_files(
         self, save: SaveInProgress, save_checkpoint: Callable[[], None]
     ) -> SaveOutcome:
         """Call a ``_save_checkpoint``, and then write each worker's state if it has its own. Collective.
@@ -280,22 +313,15 @@ class TrainerCheckpoints:
         self._gather_checksums_and_raise_errors(writer, errors)
         return outcome
 
-    def commit_or_roll_back(self, save: SaveInProgress, outcome: SaveOutcome) -> None:
-        """Complete the checkpoint on every disk, or roll back a save that wrote nothing. Collective."""
-        if outcome.has_files:
-            save.writer.commit(self._build_manifest(save, outcome))
-        elif save.writer.is_writer:
-            save.writer.roll_back()
-
-    def delete_old_checkpoints(self, save: SaveInProgress, outcome: SaveOutcome) -> None:
+    def _delete_old_checkpoints(self, save: SaveInProgress, outcome: SaveOutcome) -> None:
         """Apply ``save_total_limit`` to each disk, once the new checkpoint is complete on all. Collective."""
         trainer = self._trainer
-        folder = save.request.folder
+        folder = save.writer.target
         # The stock Trainer deletes old checkpoints inside _save_checkpoint. So if a subclass has skipped that
         # method, none are deleted here either.
         if outcome.has_files and outcome.has_called_stock_save and save.writer.is_writer:
             self._saved_folders.append(folder)
-            if save.request.reason.is_scheduled or not self._is_best_model_checkpoint_outdated(folder):
+            if save.reason.is_scheduled or not self._is_best_model_checkpoint_outdated(folder):
                 limit = trainer.args.save_total_limit
                 best = trainer.state.best_model_checkpoint
                 rotate_checkpoints(str(folder.parent), limit, best, self._saved_folders)
@@ -303,16 +329,17 @@ class TrainerCheckpoints:
             save.writer.gather_after_writing(None)
 
     @contextmanager
-    def _override_trainer_settings_for_save(self, request: SaveRequest) -> Iterator[None]:
+    def _override_trainer_settings_for_save(
+        self, reason: SaveReason, position: ScriptPosition
+    ) -> Iterator[None]:
         """Have the Trainer record the position, and write all that the reason for the save needs."""
         trainer = self._trainer
         args = self._trainer.args
-        reason = request.reason
         # A resume must know whether the weights are finite. A stock checkpoint has no manifest to say so,
         # so the flag goes into trainer_state.json, with the script's position.
         must_check_weights = self.has_only_stock_files and not self._get_library_that_writes_shards()
         is_finite = not must_check_weights or workers.has_finite_weights(trainer.plugin)
-        position = request.position._replace(is_scheduled=reason.is_scheduled, is_finite=is_finite)
+        position = position._replace(is_scheduled=reason.is_scheduled, is_finite=is_finite)
         control_state = position.add_to(trainer.control.state())
 
         # save_only_model holds only for the saves that the script asks for. Any other save is needed for a
@@ -365,13 +392,12 @@ class TrainerCheckpoints:
     def _run_stock_save_if_override_skipped(self, save: SaveInProgress) -> None:
         """Run the stock save too, if an override has skipped the step or moved its folder. Collective."""
         trainer = self._trainer
-        request = save.request
-        if request.reason.is_scheduled or not request.has_custom_save:
+        if save.reason.is_scheduled or not save.has_custom_save:
             return
         save.writer.wait_for_disks()
         is_saved_on_rank_0 = save.gather((save.writer.path / TRAINER_STATE).is_file())[0]
         if not is_saved_on_rank_0:
-            stock_save = partial(trainer._save_stock_checkpoint, trainer.model_wrapped, request.trial)
+            stock_save = partial(trainer._save_stock_checkpoint, trainer.model_wrapped, save.trial)
             # This extra save must not cause old checkpoints to be deleted, so the flag keeps its earlier
             # value.
             has_called_stock_save = save.has_called_stock_save
@@ -454,7 +480,9 @@ class TrainerCheckpoints:
         else:
             save.state_files.write_per_worker_files(writer, local_tensors)
 
-    def _build_manifest(self, save: SaveInProgress, outcome: SaveOutcome) -> dict[str, Any]:
+    def _build_manifest(
+        self, save: SaveInProgress, outcome: SaveOutcome, postponed_flags: frozenset[str]
+    ) -> dict[str, Any]:
         """Return the manifest's entries. Collective."""
         plugin = self._trainer.plugin
         writer = save.writer
@@ -465,8 +493,8 @@ class TrainerCheckpoints:
         lacks_averaged_model = replicas.must_save_without_averaging(plugin.handler)
         if lacks_averaged_model:
             entries = replicas.gather_worker_file_checksums(writer, plugin.processes)
-        if save.request.postponed_flags or lacks_averaged_model:
-            entries["postponed"] = sorted(save.request.postponed_flags)
+        if postponed_flags or lacks_averaged_model:
+            entries["postponed"] = sorted(postponed_flags)
         manifest = workers.build_manifest(plugin, writer.path, save.gather)
         return manifest | record_horizon(self._trainer) | entries
 
@@ -499,7 +527,7 @@ class TrainerCheckpoints:
             original()
         # A subclass's _save_checkpoint may copy or upload the folder next. The marker is removed so that such
         # a copy does not look unfinished.
-        if save.request.has_custom_save and writer.is_writer:
+        if save.has_custom_save and writer.is_writer:
             writer.set_unfinished_marker(False)
 
     @wraps_method(TrainerLayer.CHECKPOINTS, "save_model")
@@ -513,7 +541,7 @@ class TrainerCheckpoints:
         if save:
             save.has_called_save_model = True
         with self._allow_save_pretrained_on_writers(), self.defer_errors(), ExitStack() as stack:
-            if save and not save.request.has_custom_save:
+            if save and not save.has_custom_save:
                 stack.callback(save.writer.wait_for_disks)
             result = original(*args, **kwargs)
 
@@ -653,33 +681,3 @@ class TrainerCheckpoints:
             del args_class.should_save
             if is_defined_on_class:
                 args_class.should_save = stock_property
-
-    def _elect_writer_rank_per_disk(self) -> None:
-        """Find the ranks that write to ``output_dir``, one for each disk. Collective."""
-        args = self._trainer.args
-        handler = self._trainer.plugin.handler
-        folder = str(args.output_dir)
-        library = self._get_library_that_writes_shards()
-        writers = disks.elect_one_writer_per_disk(Path(folder), args.process_index, handler.gather)
-        self._writer_ranks = None if library else writers
-        self._num_disks = len(writers)
-        model_saver.shares_disk = not self.is_writer
-
-        if args.process_index == 0 and not library:
-            is_one_disk_enough = workers.has_identical_replicas(handler)
-            # The model is None between the trials of a hyperparameter search.
-            model = self._trainer.model
-            saves_on_each_host = (
-                args.save_on_each_node or model is None or model_saver.can_take_over_save(model, folder)
-            )
-            saves_model = self._trainer.plugin.stock_files.has_model_file
-            disks.warn_if_disks_not_shared(
-                folder, len(writers), saves_on_each_host, is_one_disk_enough, saves_model
-            )
-        elif args.process_index == 0 and len(writers) > 1:
-            logger.warning(
-                "The machines do not share %r. %s writes its own checkpoints, which may not resume without a "
-                "shared folder.",
-                folder,
-                library,
-            )
