@@ -2,14 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Iterator
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
 
-from hf_decentral.trainer.console import hide_from_console
+from transformers.trainer_callback import PrinterCallback, ProgressCallback
+from transformers.utils.logging import disable_progress_bar
+
 from hf_decentral.trainer.interface import PluginTrainer
+from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.utils.method_wrappers import Method, TrainerLayer, install_wrappers, wraps_method
+from hf_decentral.utils.patching import temporarily_set_attributes
+
+_PRINTERS = (PrinterCallback, ProgressCallback)
+
+
+def remove_printers_on_ssh_machine(callbacks: list[object]) -> None:
+    """Remove the printing callbacks on an ``--ssh`` machine, since the first one shows the same."""
+    if read_launch_info().attached:
+        disable_progress_bar()  # Transformers also shows a bar while it saves.
+        callbacks[:] = [callback for callback in callbacks if type(callback) not in _PRINTERS]
 
 
 @contextmanager
@@ -27,8 +40,27 @@ def add_metrics_to_log(trainer: PluginTrainer, logs: dict[str, float]) -> Iterat
         unprinted.update(trainer.plugin.report.compute_metrics())
 
     logs.update(unprinted)
-    with hide_from_console(trainer.callback_handler.callbacks, unprinted):
+
+    # Only the console lacks those. The history, trackers and other callbacks still get them.
+    with ExitStack() as stack:
+        for callback in trainer.callback_handler.callbacks:
+            if type(callback) in _PRINTERS and "on_log" not in vars(callback):
+                on_log = partial(_print_without, unprinted, callback.on_log)
+                stack.enter_context(temporarily_set_attributes(callback, on_log=on_log))
         yield
+
+
+def _print_without(
+    keys: Collection[str],
+    on_log: Callable[..., None],
+    *args: object,
+    logs: dict[str, object],
+    **kwargs: object,
+) -> None:
+    # The printer gets the entry itself and not a copy, since later callbacks must see its edits.
+    hidden = {key: logs.pop(key) for key in keys if key in logs}
+    on_log(*args, logs=logs, **kwargs)
+    logs.update(hidden)
 
 
 def install_timers(trainer: PluginTrainer) -> None:

@@ -162,7 +162,7 @@ PATCHES = {
         Patch("script_patches.outputs", "PreTrainedTokenizerBase.save_pretrained", _OUTPUTS, "ignore"),
         Patch("script_patches.outputs", "ProcessorMixin.save_pretrained", _OUTPUTS, "ignore"),
         Patch("job.checkpoint.model_saves", "PreTrainedModel.should_save_on_this_rank", _DISKS, "ignore"),
-        Patch("trainer.console", "PrinterCallback.on_log ProgressCallback.on_log", "logs can hide keys"),
+        Patch("trainer.reporting", "PrinterCallback.on_log ProgressCallback.on_log", "logs can hide keys"),
     ],
     "transformers.trainer:CallbackHandler": [
         Patch("trainer.search", "on_train_end", "all ranks prune a trial"),

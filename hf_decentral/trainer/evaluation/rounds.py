@@ -327,12 +327,31 @@ def plan_rounds(
     trainer: PluginTrainer, costs: Sequence[Costs], bandwidth: float, is_movable: bool, round_trip: float
 ) -> Plan:
     """Return the quickest plan whose next exchange comes well within the timeout."""
-    return make_plan(costs, bandwidth, is_movable, get_max_seconds_between_exchanges(trainer), round_trip)
+    return make_plan(costs, bandwidth, is_movable, _get_max_seconds_between_exchanges(trainer), round_trip)
 
 
-def get_max_seconds_between_exchanges(trainer: PluginTrainer) -> float:
+def _get_max_seconds_between_exchanges(trainer: PluginTrainer) -> float:
     """Return how long a worker may compute while others wait."""
     return min(_MAX_SECONDS, trainer.plugin.handler.config.comm_timeout / 4)
+
+
+class Pacer:
+    """Has workers that each compute all batches wait for the slowest at intervals, to avoid a timeout."""
+
+    def __init__(self, trainer: PluginTrainer) -> None:
+        self._gather = trainer._make_desync_detecting_gather("the next batches of an evaluation")
+        self._interval = _get_max_seconds_between_exchanges(trainer)
+        self._began = time.perf_counter()
+        self._calls = 0
+        self._due = 1
+
+    def advance(self) -> None:
+        """Count a piece of finished work, and wait if that is due. Collective."""
+        self._calls += 1
+        if self._calls == self._due:
+            with watch_collectives(lambda _: None):  # this one is not the script's
+                seconds = max(self._gather(time.perf_counter() - self._began))
+            self._due += max(1, int(self._calls * self._interval / seconds))
 
 
 def agree_on_metrics(trainer: PluginTrainer, metrics: dict[str, Any]) -> None:

@@ -21,8 +21,7 @@ from hf_decentral.sync.replicas.machines import get_machine
 from hf_decentral.sync.replicas.parameters import find_fsdp_modules, reshard_fsdp_modules
 from hf_decentral.trainer import data
 from hf_decentral.trainer.evaluation import limits
-from hf_decentral.trainer.evaluation.pacing import Pacer
-from hf_decentral.trainer.evaluation.rounds import agree_on_metrics
+from hf_decentral.trainer.evaluation.rounds import Pacer, agree_on_metrics
 from hf_decentral.trainer.evaluation.shared_passes import SharedPasses, announce_repeated_passes
 from hf_decentral.trainer.evaluation.unsharded import UnshardedLoader, unshard_loader
 from hf_decentral.trainer.interface import PluginTrainer

@@ -23,7 +23,6 @@ from hf_decentral.job.balance.collectives import PassInterrupted, count_backend_
 from hf_decentral.job.balance.fingerprint import compute_rows_checksum
 from hf_decentral.sync.transport.stopwatch import read_clock_after_device_sync
 from hf_decentral.trainer.evaluation import rounds, stored_data
-from hf_decentral.trainer.evaluation.pacing import Pacer
 from hf_decentral.trainer.evaluation.plan import Costs, Delivery, Plan
 from hf_decentral.trainer.evaluation.unsharded import UnshardedLoader
 from hf_decentral.trainer.interface import PluginTrainer
@@ -129,7 +128,7 @@ class SharedPasses:
             plan = self._share(ahead, plan)
             while ahead:
                 yield ahead.popleft()
-        pacer = Pacer(self._trainer)
+        pacer = rounds.Pacer(self._trainer)
         for batch in batches:
             yield batch
             pacer.advance()
