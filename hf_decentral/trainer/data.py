@@ -172,23 +172,12 @@ def average_token_count_over_worker_ranks(
     return total / dist.get_world_size(group)
 
 
-def check_same_eval_data_size(loader: Any, gather: Gather) -> None:
-    """Check that the evaluation data has the same size on all workers, before it is split. Collective."""
-    check_same_on_all_workers("the data to evaluate", gather(_describe_loader_size(loader)))
-
-
 def gather_and_compare_eval_data(trainer: PluginTrainer, loader: Any, value: object) -> list[Any]:
     """Return all workers' values, and check in the same message that their data has one size. Collective."""
     gather = trainer._make_desync_detecting_gather("evaluate() or predict()")
-    values: list[Any] = []
-
-    def gather_sizes(size: str) -> list[str]:
-        sizes, gathered = zip(*gather((size, value)), strict=True)
-        values.extend(gathered)
-        return list(sizes)
-
-    check_same_eval_data_size(loader, gather_sizes)
-    return values
+    sizes, values = zip(*gather((_describe_loader_size(loader), value)), strict=True)
+    check_same_on_all_workers("the data to evaluate", list(sizes))
+    return list(values)
 
 
 def _describe_loader_size(loader: Any) -> str:

@@ -47,26 +47,28 @@ from hf_decentral.utils.patching import temporarily_set_attributes
 
 
 def run_evaluation_loop(
-    trainer: PluginTrainer, loop: Callable[..., Any], dataloader: Any, *args: Any, **kwargs: Any
+    trainer: PluginTrainer, original: Callable[..., Any], dataloader: Any, *args: Any, **kwargs: Any
 ) -> Any:
     """Run ``evaluation_loop`` with the results of DDP, or under ``same_batch`` of a single process."""
+
+    def loop(loader: Any) -> Any:
+        return original(loader, *args, **kwargs)
+
     if not trainer.plugin.settings.same_batch:
-        return _evaluate_as_ddp(trainer, loop, dataloader, *args, **kwargs)
+        return _evaluate_as_ddp(trainer, loop, dataloader)
     if trainer.plugin.processes == 1:
-        return loop(dataloader, *args, **kwargs)
+        return loop(dataloader)
     from hf_decentral.trainer.evaluation.same_batch import evaluate_as_one_process, find_unsharded_loader
 
     unsharded = find_unsharded_loader(trainer, dataloader, _has_stock_gather(trainer))
     if unsharded is None:
-        return _evaluate_as_ddp(trainer, loop, dataloader, *args, **kwargs)
-    output = evaluate_as_one_process(trainer, lambda loader: loop(loader, *args, **kwargs), unsharded)
+        return _evaluate_as_ddp(trainer, loop, dataloader)
+    output = evaluate_as_one_process(trainer, loop, unsharded)
     trainer.callback_handler.eval_dataloader = dataloader  # A callback may gather this loader's batches.
     return output
 
 
-def _evaluate_as_ddp(
-    trainer: PluginTrainer, loop: Callable[..., Any], dataloader: Any, *args: Any, **kwargs: Any
-) -> Any:
+def _evaluate_as_ddp(trainer: PluginTrainer, loop: Callable[[Any], Any], dataloader: Any) -> Any:
     """Run ``evaluation_loop`` so that the samples that pad the last batch do not count.
 
     It communicates only if the stock loop does, since a script may run its own loop on one worker alone.
@@ -74,13 +76,13 @@ def _evaluate_as_ddp(
     plugin = trainer.plugin
     accelerator = trainer.accelerator
     if not _has_stock_gather(trainer):
-        return loop(dataloader, *args, **kwargs)
+        return loop(dataloader)
     # Seq2SeqTrainer counts the samples that pad the last batch, so metrics would depend on the world size.
     trainer.gather_function = partial(
         accelerator.gather_for_metrics, use_gather_object=trainer.args.eval_use_gather_object
     )
     if plugin.processes == 1 or not is_method_defined_in(trainer, "evaluation_loop", ()):
-        return loop(dataloader, *args, **kwargs)
+        return loop(dataloader)
 
     with ExitStack() as patches:
         if _is_loop_known_to_gather(trainer, dataloader):
@@ -91,16 +93,16 @@ def _evaluate_as_ddp(
                 # its own copy.
                 from hf_decentral.trainer.evaluation.same_batch import evaluate_own_copy
 
-                output = evaluate_own_copy(trainer, lambda loader: loop(loader, *args, **kwargs), dataloader)
+                output = evaluate_own_copy(trainer, loop, dataloader)
                 if output is None:
                     raise
                 return output
             if rounds is None:
-                return loop(dataloader, *args, **kwargs)
+                return loop(dataloader)
             loader = _ReplayingLoader(trainer, dataloader, patches, rounds)
         else:
             loader = _ReplayingLoader(trainer, dataloader, patches)
-        output = loop(loader, *args, **kwargs)
+        output = loop(loader)
 
     rounds = loader.rounds
     if rounds is None:

@@ -5,6 +5,7 @@ A *round* is one batch of each worker. Every choice here gives the same results.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -52,11 +53,20 @@ class Plan:
     def reassign_batches(self, rounds: Sequence[int]) -> dict[tuple[int, int], int]:
         """Return the worker for each ``(round, rank)`` that this rank is too slow to compute."""
         ranks = range(len(self.seconds))
-        shares = [0] * len(self.seconds)
-        for _ in range(len(rounds) * len(ranks)):
-            shares[min(ranks, key=lambda k: (shares[k] + 1) * self.seconds[k])] += 1
+        shares = Counter(assign_batches(len(rounds) * len(ranks), self.seconds))
         given = [(index, k) for k in ranks for index in rounds[shares[k] :]]
         return dict(zip(given, (k for k in ranks for _ in range(shares[k] - len(rounds))), strict=True))
+
+
+def assign_batches(count: int, seconds: Sequence[float]) -> list[int]:
+    """Return the worker of each batch: the one that would finish it first."""
+    owners = []
+    shares = [0] * len(seconds)
+    for _ in range(count):
+        owner = min(range(len(seconds)), key=lambda k: (shares[k] + 1) * seconds[k])
+        shares[owner] += 1
+        owners.append(owner)
+    return owners
 
 
 def make_plan(

@@ -23,7 +23,7 @@ from hf_decentral.job.balance.collectives import PassInterrupted, count_backend_
 from hf_decentral.job.balance.fingerprint import compute_rows_checksum
 from hf_decentral.sync.transport.stopwatch import read_clock_after_device_sync
 from hf_decentral.trainer.evaluation import rounds, stored_data
-from hf_decentral.trainer.evaluation.plan import Costs, Delivery, Plan
+from hf_decentral.trainer.evaluation.plan import Costs, Delivery, Plan, assign_batches
 from hf_decentral.trainer.evaluation.unsharded import UnshardedLoader
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.trl.table import TOKENS
@@ -147,7 +147,7 @@ class SharedPasses:
     def _compute_share(self, batches: Sequence[_Batch], plan: Plan) -> dict[int, _Result]:
         results = {}
         seconds = plan.seconds if plan.seconds and not self._is_sharded else [1.0] * self._workers
-        owners = _assign_batches(len(batches), seconds)
+        owners = assign_batches(len(batches), seconds)
         watch = nullcontext() if self._is_sharded else watch_collectives(self._interrupt_pass)
         with suppress(PassInterrupted), watch:
             for index, batch in enumerate(batches):
@@ -251,13 +251,3 @@ class SharedPasses:
     def _get_trl_metrics(self) -> dict[str, dict[str, list[float]]]:
         trainer: Any = self._trainer
         return {"eval": {}} if trainer._deferred_metrics is None else trainer._metrics
-
-
-def _assign_batches(count: int, seconds: Sequence[float]) -> list[int]:
-    """Return the worker of each batch: the one that would finish it first."""
-    owners = []
-    finishes = list(seconds)
-    for _ in range(count):
-        owners.append(owner := finishes.index(min(finishes)))
-        finishes[owner] += seconds[owner]
-    return owners
