@@ -24,6 +24,7 @@ from hf_decentral.trainer.losses import install_for_gossip
 from hf_decentral.trainer.plugin_setup import install_plugin_fallback
 from hf_decentral.trainer.step_end import StepEnd
 from hf_decentral.trainer.stream import StreamedGossipPatches
+from hf_decentral.trainer.upstream import is_trl_trainer
 from hf_decentral.utils.method_wrappers import Method, TrainerLayer, install_wrappers, wraps_method
 
 if TYPE_CHECKING:
@@ -42,7 +43,7 @@ class InstalledFeatures(NamedTuple):
 
 def install_before_init(trainer: PluginTrainer) -> None:
     """Wrap the methods that the constructors of the Trainer's base classes call."""
-    if _is_trl_trainer(trainer):
+    if is_trl_trainer(trainer):
         from hf_decentral.trainer.trl import patches as trl_patches
 
         trl_patches.patch_before_init(cast("TrlTrainer", trainer))
@@ -94,7 +95,7 @@ def install_features(
         averaged_weights.install_for_training(trainer)
 
     # The Trainer's class or a setting asks for these.
-    if _is_trl_trainer(trainer):
+    if is_trl_trainer(trainer):
         from hf_decentral.trainer.trl import patches as trl_patches
 
         trainer._deferred_metrics = trl_patches.patch_after_init(cast("TrlTrainer", trainer))
@@ -137,10 +138,6 @@ def _install_synced_callbacks(
         before_optimizer_step,
         trainer.plugin if may_gossip else None,
     )
-
-
-def _is_trl_trainer(trainer: PluginTrainer) -> bool:
-    return any(base.__module__.startswith("trl.") for base in type(trainer).__mro__)
 
 
 def _do_nothing() -> None:

@@ -9,6 +9,7 @@ from torch import nn
 from transformers import Trainer, TrainerCallback
 
 from hf_decentral.job.balance.heads import STOCK, is_defined_in, is_method_defined_in
+from hf_decentral.trainer.upstream import is_trl_trainer
 
 LIBRARIES = (*STOCK, "torch.", "accelerate.", "peft.", "trl.", "bitsandbytes.", "kernels.")
 
@@ -38,7 +39,7 @@ def find_unknown_code(trainer: Trainer) -> str:
         return ""
     libraries: tuple[str, ...] = _LOOP_LIBRARIES
     bases = type(trainer).__mro__
-    if any(base.__module__.startswith("trl.") for base in bases):
+    if is_trl_trainer(trainer):
         from hf_decentral.trainer.trl.table import is_version_tested
 
         if not is_version_tested():

@@ -29,6 +29,11 @@ def is_overridden(trainer: Trainer, name: str, known: tuple[str, ...] = ()) -> b
     return not all(is_defined_in(method, (*STOCK, *known)) for method in definitions)
 
 
+def is_trl_trainer(trainer: object) -> bool:
+    """Return whether a Trainer's class is one of TRL's, or derives from one."""
+    return any(base.__module__.startswith("trl.") for base in type(trainer).__mro__)
+
+
 def warn_if_loss_is_divided_twice(trainer: Trainer) -> None:
     """Warn if Accelerate divides the loss by the accumulation steps after the Trainer has, as in 5.3."""
     steps = trainer.accelerator.gradient_accumulation_steps

@@ -29,7 +29,7 @@ from hf_decentral.trainer.trl.interface import TrlTrainer
 from hf_decentral.trainer.trl.readers import Interval, Reader, WatchedAttribute, find_reader, list_overrides
 from hf_decentral.utils.files import get_docs_page_path
 from hf_decentral.utils.log import logger
-from hf_decentral.utils.method_wrappers import Method, TrainerLayer, add_wrapper
+from hf_decentral.utils.method_wrappers import Method, TrainerLayer, add_wrapper, wraps_method
 from hf_decentral.utils.patching import Overlay, temporarily_set_attributes
 
 _Values = dict[str, tuple[float, float]]  # each metric's value and weight
@@ -174,9 +174,9 @@ class DeferredMetrics:
             causes.explain_reader(plan.reader) if is_cause and plan.reader.interval is Interval.PASS else ""
         )
 
-    @contextmanager
-    def defer_in_epoch(self) -> Iterator[None]:
-        """Defer the metrics of the training passes inside the context. All workers enter it."""
+    @wraps_method(TrainerLayer.TRL_METRICS, "_run_epoch")
+    def defer_in_epoch(self, original: Method, *args: Any, **kwargs: Any) -> None:
+        """Defer the metrics of an epoch's training passes. All workers call it."""
         handler = self._trainer.callback_handler
         begin_update = handler.on_pre_optimizer_step
 
@@ -190,13 +190,13 @@ class DeferredMetrics:
             temporarily_set_attributes(handler, on_pre_optimizer_step=flush_and_begin_update),
         ):
             try:
-                yield
+                original(*args, **kwargs)
             except BaseException:
                 self.forget_step()  # the workers may have run different numbers of its passes
                 raise
 
-    @contextmanager
-    def defer_in_evaluation(self) -> Iterator[None]:
+    @wraps_method(TrainerLayer.TRL_METRICS, "evaluation_loop")
+    def defer_in_evaluation(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         """Defer the metrics of one ``evaluation_loop``, and exchange them before it ends."""
         trainer = self._trainer
         compute_metrics = self._trainer.compute_metrics
@@ -213,9 +213,16 @@ class DeferredMetrics:
             temporarily_set_attributes(self, _plan=plan, _is_evaluating=True),
             temporarily_set_attributes(trainer, compute_metrics=compute_metrics and flush_and_compute),
         ):
-            yield
+            output = original(*args, **kwargs)
             if self._plan is not None:
                 self.flush()
+        return output
+
+    @wraps_method(TrainerLayer.TRL_METRICS, "_finalize_training")
+    def flush_and_finalize(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+        """Exchange the last steps' metrics, and finish training."""
+        self.flush()
+        return original(*args, **kwargs)
 
     @contextmanager
     def keep_local(self) -> Iterator[None]:

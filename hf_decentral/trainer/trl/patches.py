@@ -45,29 +45,10 @@ def patch_after_init(trainer: TrlTrainer) -> DeferredMetrics | None:
         return None
     metrics = DeferredMetrics(trainer, row)
     _GatherWarning(trainer, metrics.explain_gathers).install()
-    for wrapper in (_defer_in_evaluation, _defer_in_epoch, _flush_and_finalize):
-        install_wrappers(trainer, partial(wrapper, metrics))
+    install_wrappers(trainer, metrics.defer_in_evaluation, metrics.defer_in_epoch, metrics.flush_and_finalize)
     if row is table.GRPO:
         install_wrappers(trainer, partial(_score_with_one_gather_of_texts, trainer, metrics))
     return metrics
-
-
-@wraps_method(TrainerLayer.TRL_METRICS, "evaluation_loop")
-def _defer_in_evaluation(metrics: DeferredMetrics, original: Method, *args: Any, **kwargs: Any) -> Any:
-    with metrics.defer_in_evaluation():
-        return original(*args, **kwargs)
-
-
-@wraps_method(TrainerLayer.TRL_METRICS, "_run_epoch")
-def _defer_in_epoch(metrics: DeferredMetrics, original: Method, *args: Any, **kwargs: Any) -> None:
-    with metrics.defer_in_epoch():
-        original(*args, **kwargs)
-
-
-@wraps_method(TrainerLayer.TRL_METRICS, "_finalize_training")
-def _flush_and_finalize(metrics: DeferredMetrics, original: Method, *args: Any, **kwargs: Any) -> Any:
-    metrics.flush()
-    return original(*args, **kwargs)
 
 
 class _GatherWarning:

@@ -15,6 +15,7 @@ from torch import nn
 
 from hf_decentral.job.balance.heads import is_method_defined_in
 from hf_decentral.trainer.trl import table
+from hf_decentral.trainer.upstream import is_trl_trainer
 
 OUTPUTS = {"entropy": "entropy", "mean_token_accuracy": "is_top1"}
 """Each metric's field in the model's output, which is 0 where there is no label."""
@@ -22,7 +23,7 @@ OUTPUTS = {"entropy": "entropy", "mean_token_accuracy": "is_top1"}
 
 def can_separate_metrics(trainer: object) -> bool:
     """Return whether a trainer logs nothing for each micro-batch, or only what this module separates."""
-    if not any(kind.__module__.startswith("trl.") for kind in type(trainer).__mro__):
+    if not is_trl_trainer(trainer):
         return True
     return (
         table.find_known_trainer(trainer) is table.SFT
