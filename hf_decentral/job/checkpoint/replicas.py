@@ -34,6 +34,7 @@ from hf_decentral.job.checkpoint.folder import (
     read_manifest,
     run_on_all_ranks,
 )
+from hf_decentral.job.checkpoint.shards import read_state
 from hf_decentral.job.checkpoint.snapshot import ModelWeights, State, get_models
 from hf_decentral.sync.gossip import stopping
 from hf_decentral.sync.handlers.base import SyncHandler
@@ -156,13 +157,6 @@ def _read_verified_worker_state(folder: Path, manifest: dict[str, Any], process_
     path = folder / WORKER.format(process_index)
     if compute_checksum(path) != manifest[REPLICAS][path.name]:
         raise UnusableCheckpointError(f"{path.name} is damaged, or comes from another save")
-    return load_memory_mapped(path)
-
-
-def load_memory_mapped(path: Path) -> State:
-    """Return the state in a worker's file, with its tensors memory-mapped."""
-    from hf_decentral.job.checkpoint.shards import read_state
-
     return read_state(path, mmap=True)
 
 

@@ -17,6 +17,7 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from hf_decentral.job.checkpoint.shards import place_shards
 from hf_decentral.sync.gossip.registry import STATE_KEY
 from hf_decentral.sync.replicas.local_tensors import is_worker_local
 from hf_decentral.sync.replicas.parameters import get_full_shape, get_script_optimizer, is_dtensor, to_local
@@ -127,15 +128,10 @@ def list_frozen_parameter_keys(model: nn.Module, local_tensors: Iterable[torch.T
     return {name for name in state if name in frozen_names or name.startswith(frozen_prefixes)}
 
 
-def read_full_weights(folder: Path) -> State:
-    """Return the weights that ``from_pretrained`` would read, on the CPU; empty for an adapter."""
-    files = sorted(folder.glob("model*.safetensors"))
-    return {name: tensor for file in files for name, tensor in load_file(file).items()}
-
-
 def read_weights_for(model: Any, folder: Path) -> State:
     """Return a saved model under the names of ``model``, which transformers may have saved under others."""
-    saved = read_full_weights(folder)
+    files = sorted(folder.glob("model*.safetensors"))  # an adapter has none
+    saved = {name: tensor for file in files for name, tensor in load_file(file).items()}
     if saved.keys() <= read_local_state(model, keep_vars=True).keys():
         return saved
     from transformers.conversion_mapping import get_model_conversion_mapping
@@ -213,7 +209,6 @@ def load_model_and_optimizer_states(
     accelerator: Accelerator, gossip_handles: list[Gossip], state: State
 ) -> None:
     """Load the saved weights and optimizer states; weights that ``state`` lacks stay unchanged."""
-    from hf_decentral.job.checkpoint.shards import place_shards
 
     load_model_states(accelerator, gossip_handles, state)
     for optimizer, values in zip(accelerator._optimizers, state["optimizers"], strict=True):
@@ -222,7 +217,6 @@ def load_model_and_optimizer_states(
 
 def load_model_states(accelerator: Accelerator, gossip_handles: list[Gossip], state: State) -> None:
     """Load only the weights of a worker's saved state."""
-    from hf_decentral.job.checkpoint.shards import place_shards
 
     for handle in gossip_handles:
         handle.discard_exchange()

@@ -1,4 +1,4 @@
-"""Decide which of a checkpoint's files a resume loads, for Trainers and loops under every library."""
+"""Decide which of a checkpoint's files a Trainer's resume loads, under every library."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from typing import Any
 from hf_decentral.errors import CheckpointError
 from hf_decentral.job.checkpoint import edits, workers
 from hf_decentral.job.checkpoint.folder import (
-    MANIFEST,
     SURVIVOR,
     WORKER,
     has_rescued_shards,
@@ -37,19 +36,14 @@ class Source(Enum):
     MODEL_AND_SCHEDULE = auto()  # of --save_only_model
 
 
-def choose_source(
-    plugin: CheckpointablePlugin, folder: Path, *, is_loop: bool = False, is_stock: bool = False
-) -> Source:
+def choose_source(plugin: CheckpointablePlugin, folder: Path, *, is_stock: bool) -> Source:
     """Return what all workers load from a checkpoint, and warn if that loses anything. Collective.
 
     Args:
-        is_loop: whether ``load_state`` asks, and not a Trainer.
         is_stock: whether this run would save only stock files.
     """
     gather = plugin.handler.gather
     manifest = read_manifest(folder)
-    if is_loop:
-        return Source.STOCK_FILES if all(gather(is_accelerate_checkpoint(folder))) else Source.WORKER_STATES
     if has_rescued_shards(folder):
         return Source.RESCUED_SHARDS
     if not _prefers_worker_files(plugin, folder, is_stock):
@@ -125,8 +119,3 @@ def _prefers_worker_files(plugin: CheckpointablePlugin, folder: Path, is_stock: 
     )
     has_local_state = not is_stock and (plugin.handler.replicas_differ or is_same_run)
     return bool(workers.list_saved_ranks(folder)) and (has_local_state or lacks_averaged_weights(folder))
-
-
-def is_accelerate_checkpoint(folder: Path) -> bool:
-    """Return whether stock Accelerate wrote this checkpoint."""
-    return not (folder / MANIFEST).exists() and any(folder.glob("random_states_*.pkl"))

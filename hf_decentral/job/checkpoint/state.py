@@ -33,6 +33,7 @@ from hf_decentral.job.checkpoint.directory import ACCELERATE_PREFIX, CheckpointD
 from hf_decentral.job.checkpoint.disks import warn_if_disks_not_shared
 from hf_decentral.job.checkpoint.file_sums import start_flush
 from hf_decentral.job.checkpoint.folder import (
+    MANIFEST,
     RECEIVED,
     WORKER,
     UnusableCheckpointError,
@@ -49,7 +50,6 @@ from hf_decentral.job.checkpoint.rescue import report_loop_checkpoint
 from hf_decentral.job.checkpoint.shards import clone_step_counts, read_state
 from hf_decentral.job.checkpoint.skipped import check_format_versions, set_aside_skipped_checkpoints
 from hf_decentral.job.checkpoint.snapshot import State
-from hf_decentral.job.checkpoint.source import Source, choose_source, is_accelerate_checkpoint
 from hf_decentral.job.checkpoint.workers import (
     CUSTOM_OBJECTS,
     CheckpointablePlugin,
@@ -234,7 +234,7 @@ def load_state(
     folder = _find_and_share_checkpoint(plugin, input_dir)
     switch = Switch.read(folder, plugin, clipping.restore_headroom(plugin.accelerator, folder))
     with convert_loaded_states(plugin.accelerator._optimizers, switch):
-        if choose_source(plugin, folder, is_loop=True) is Source.STOCK_FILES:
+        if all(plugin.handler.gather(_is_accelerate_checkpoint(folder))):
             _load_accelerate_checkpoint(plugin, folder, {"load_kwargs": load_kwargs, **load_model_kwargs})
         else:
             _load_worker_files(plugin, folder)
@@ -250,17 +250,14 @@ def _load_worker_files(plugin: CheckpointablePlugin, folder: Path) -> None:
     mean = None
     needs_mean = lacks_averaged_weights(folder) and not can_resume_exactly(plugin, read_manifest(folder))
     if all(plugin.handler.gather(needs_mean)):
-        check_ranks_see_same_checkpoint(plugin, folder, read_manifest(folder).get("token"))
+        check_ranks_see_same_checkpoint(plugin, folder)
         mean = replicas.read_averaged_weights(folder, plugin.handler, accelerator)
     read = partial(_read_worker_state, plugin, folder, mean)
     restore_worker_states(plugin, folder, read, partial(_load_worker_state, plugin, folder))
-    number = (
-        _get_checkpoint_dir(plugin).parse_checkpoint_number(folder)
-        if project.automatic_checkpoint_naming
-        else None
-    )
-    if number is not None:
-        project.iteration = number + 1
+    if project.automatic_checkpoint_naming:
+        number = _get_checkpoint_dir(plugin).parse_checkpoint_number(folder)
+        if number is not None:
+            project.iteration = number + 1
 
 
 def _find_and_share_checkpoint(
@@ -276,7 +273,7 @@ def _find_and_share_checkpoint(
         check_format_versions(directory.list_all_checkpoints().values(), plugin.handler.gather)
         directory.restore_backups(accelerator.process_index, plugin.handler.gather)
         latest = copies.find_latest_checkpoint(
-            plugin, directory, lambda f: is_checkpoint_complete(f) or is_accelerate_checkpoint(f)
+            plugin, directory, lambda f: is_checkpoint_complete(f) or _is_accelerate_checkpoint(f)
         )
         # Without one, loading the newest folder reports what it lacks.
         folder = latest or directory.get_checkpoint_path(max(directory.list_all_checkpoints(), default=0))
@@ -293,6 +290,11 @@ def _find_and_share_checkpoint(
     )
     copies.share_checkpoint(plugin, folder)
     return folder
+
+
+def _is_accelerate_checkpoint(folder: Path) -> bool:
+    """Return whether stock Accelerate wrote this checkpoint."""
+    return not (folder / MANIFEST).exists() and any(folder.glob("random_states_*.pkl"))
 
 
 def _load_accelerate_checkpoint(plugin: CheckpointablePlugin, folder: Path, options: dict[str, Any]) -> None:

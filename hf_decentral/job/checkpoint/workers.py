@@ -399,7 +399,7 @@ def restore_worker_states(
 
     state = run_on_all_ranks(plugin.handler.gather, read_with_moments, describe_unreadable_checkpoint(folder))
     manifest = read_manifest(folder)
-    check_ranks_see_same_checkpoint(plugin, folder, manifest.get("token"))
+    check_ranks_see_same_checkpoint(plugin, folder)
     exact = can_resume_exactly(plugin, manifest) and not is_edited
     if exact:
         _restore_shared_model(plugin, folder, state)
@@ -484,8 +484,9 @@ def describe_partly_loaded_checkpoint(folder: Path) -> tuple[str, str, str]:
     )
 
 
-def check_ranks_see_same_checkpoint(plugin: CheckpointablePlugin, folder: Path, save_id: str | None) -> None:
-    """Raise unless all workers see the same checkpoint, as told by its random ID ``save_id``. Collective."""
+def check_ranks_see_same_checkpoint(plugin: CheckpointablePlugin, folder: Path) -> None:
+    """Raise unless all workers see the same checkpoint, as told by its save's random ID. Collective."""
+    save_id = read_manifest(folder).get("token")
     workers: dict[tuple[str, str], list[str]] = {}
     for worker, save in enumerate(plugin.handler.gather((str(folder), save_id or "unnamed"))):
         workers.setdefault(save, []).append(str(worker))

@@ -116,7 +116,7 @@ def resolve_checkpoint(
 
     if any(plugin.handler.gather(lacks_averaged_weights(folder))):
         _check_checkpoint_readable(plugin, folder)
-        checkpoint.check_ranks_see_same_checkpoint(plugin, folder, read_manifest(folder).get("token"))
+        checkpoint.check_ranks_see_same_checkpoint(plugin, folder)
     elif not is_stock or any(plugin.handler.gather(_needs_full_check(folder))):
         _check_checkpoint_readable(plugin, folder)
     else:

@@ -37,7 +37,7 @@ from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.gossip.registry import STATE_KEY
 from hf_decentral.sync.replicas.machines import get_machine
 from hf_decentral.trainer.checkpoints.read import choice, earlier_runs, states, train_calls
-from hf_decentral.trainer.checkpoints.rescue import unsaved_parameters
+from hf_decentral.trainer.checkpoints.rescue import fsdp_shards, unsaved_parameters
 from hf_decentral.trainer.checkpoints.write.training_state import restore_horizon
 from hf_decentral.trainer.checkpoints.write.writer import TrainerCheckpoints
 from hf_decentral.trainer.interface import PluginTrainer
@@ -204,18 +204,13 @@ class CheckpointLoader:
         if lacks_averaged_weights(folder):
             states.load_unaveraged_checkpoint(self._trainer.plugin, folder, self._trainer.model, is_resume)
         elif has_rescued_shards(folder):
-            self._load_shards(folder, "weights")
+            fsdp_shards.load_shards(self._trainer, folder, "weights")
         elif self._trainer.plugin.stock_files.lacks_library_model(folder):
             model = self._trainer.accelerator.unwrap_model(self._trainer.model, keep_torch_compile=False)
             snapshot.load_weights_strict(model, snapshot.read_weights_for(model, folder))
         else:
             return False
         return True
-
-    def _load_shards(self, folder: Path, part: str) -> None:
-        from hf_decentral.trainer.checkpoints.rescue.fsdp_shards import load_shards
-
-        load_shards(self._trainer, folder, part)
 
     def load_model(self, original: Method, checkpoint: str, model: Any) -> None:
         """Load the weights from a checkpoint's stock files."""
@@ -270,7 +265,7 @@ class CheckpointLoader:
         gather = trainer.plugin.handler.gather
         files = trainer.plugin.stock_files
         if self.source is Source.RESCUED_SHARDS:
-            self._load_shards(folder, "optimizer")
+            fsdp_shards.load_shards(self._trainer, folder, "optimizer")
             return
 
         present = {path.name for path in folder.iterdir()}

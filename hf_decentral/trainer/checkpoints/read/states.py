@@ -21,6 +21,7 @@ from hf_decentral.job.checkpoint.folder import (
     read_manifest,
     run_on_all_ranks,
 )
+from hf_decentral.job.checkpoint.shards import read_state
 from hf_decentral.job.checkpoint.snapshot import State
 from hf_decentral.job.checkpoint.torch_files import load_on_cpu
 from hf_decentral.job.config.strategy import ALLREDUCE
@@ -42,7 +43,7 @@ def load_unaveraged_checkpoint(plugin: DecentralizedPlugin, folder: Path, model:
 
     def apply_state() -> None:
         plain = plugin.accelerator.unwrap_model(model, keep_torch_compile=False)
-        frozen = replicas.load_memory_mapped(folder / FROZEN_WEIGHTS)
+        frozen = read_state(folder / FROZEN_WEIGHTS, mmap=True)
         snapshot.load_weights_non_strict(plain, frozen["weights"] | (means[frozen["model"]] if means else {}))
 
     run_on_all_ranks(plugin.handler.gather, apply_state, checkpoint.describe_partly_loaded_checkpoint(folder))
@@ -53,7 +54,7 @@ def load_residuals(plugin: DecentralizedPlugin, folder: Path) -> None:
     path = folder / checkpoint.RESIDUALS.format(plugin.accelerator.process_index)
     manifest = read_manifest(folder)
     fits = path.is_file() and (not manifest or checkpoint.has_file_for_each_rank(plugin, manifest))
-    checkpoint.check_ranks_see_same_checkpoint(plugin, folder, manifest.get("token"))
+    checkpoint.check_ranks_see_same_checkpoint(plugin, folder)
     formats = checkpoint.agree_on_saved_formats(plugin, folder)
 
     def apply_state() -> None:
@@ -140,7 +141,7 @@ def read_param_groups(folder: Path) -> list[dict[str, Any]]:
     state = load_on_cpu(path) if path.is_file() else {}
     if lacks_averaged_weights(folder):
         first = WORKER.format(checkpoint.list_saved_ranks(folder)[0])
-        state = replicas.load_memory_mapped(folder / first)["optimizers"][0]
+        state = read_state(folder / first, mmap=True)["optimizers"][0]
     return list(state.get("param_groups", ()))
 
 
