@@ -189,7 +189,13 @@ def share_checkpoint(plugin: CheckpointablePlugin, folder: Path, compares: bool 
     lacking = [rank for rank in ranks if rank not in held]
     if not plugin.stock_files.can_send_checkpoint(manifest):
         if lacking:
-            raise _make_copy_by_hand_error(folder, lacking, list(held), gather(get_machine()))
+            machines = gather(get_machine())
+            raise CheckpointError(
+                f"the checkpoint {folder} is on {describe_ranks_by_machine(list(held), machines)}, but not "
+                f"complete on {describe_ranks_by_machine(lacking, machines)}",
+                "every machine needs it, and that of a sharded model is not sent",
+                "copy that folder there, for example with rsync -a",
+            )
         return
     workers.record_lost_worker_files(manifest, _lacks_worker_files(held))
     is_exact = not manifest or workers.has_file_for_each_rank(plugin, manifest)
@@ -304,14 +310,3 @@ def _find_shared_file_holders(own: _LocalCopy | None, held: dict[int, _LocalCopy
         return is_compared and own.contents.get(name, first.contents[name]) != first.contents[name]
 
     return {name: rank for name, rank in holders.items() if name not in own.sizes or is_outdated(name)}
-
-
-def _make_copy_by_hand_error(
-    folder: Path, lacking: list[int], holders: list[int], machines: list[Any]
-) -> CheckpointError:
-    return CheckpointError(
-        f"the checkpoint {folder} is on {describe_ranks_by_machine(holders, machines)}, but not complete on "
-        f"{describe_ranks_by_machine(lacking, machines)}",
-        "every machine needs it, and that of a sharded model is not sent",
-        "copy that folder there, for example with rsync -a",
-    )

@@ -51,14 +51,6 @@ class PreemptedByKeyboardInterrupt(Preempted, KeyboardInterrupt):
     """Training was saved and stopped by Ctrl-C; ``except KeyboardInterrupt`` catches this too."""
 
 
-def _get_timeout_after_signal() -> float:
-    """Return how many seconds a step may still wait for communication after a stop signal.
-
-    This is a third of the time that the launcher grants before it kills the process.
-    """
-    return get_shutdown_timeout() / 3
-
-
 def _report_stop(cause: str, folder: object, train_call: int) -> None:
     """Say on this node that the run has stopped and saved, and how to resume it."""
     saved = f"Stopped by {cause}, and saved {folder or 'a checkpoint'}."
@@ -208,7 +200,8 @@ class StopSignalCoordinator:
     def _coordinate_stop(self, store: Any) -> None:
         """Agree with all ranks on the step to stop at, then abort communication that delays it too long."""
         self._agree_on_stop_step(store)
-        if self._stop_step != _NO_STEP and not self._stopping.wait(_get_timeout_after_signal()):
+        # A step may still wait for a third of the time that the launcher grants before it kills the process.
+        if self._stop_step != _NO_STEP and not self._stopping.wait(get_shutdown_timeout() / 3):
             while not self._stopping.wait(_POLL_SECONDS):
                 last_round.abort_slow_exchanges(_WAIT_SECONDS)
 

@@ -110,14 +110,18 @@ def resolve_checkpoint(
     folder = named_folder or _require_latest_checkpoint(plugin, output)
     skipped.check_format_versions([folder], gather)
     plugin.follow_checkpoint(folder, model)
-    _share_checkpoint_and_best(plugin, folder, compares)
+    copies.share_checkpoint(plugin, folder, compares)
+    best = gather(read_state_entry(folder, "best_model_checkpoint"))[0]  # the end of training loads it
+    if isinstance(best, str) and Path(best).name.startswith(TRAINER_PREFIX):
+        copies.share_checkpoint(plugin, folder.parent / Path(best).name)
     copies.warn_of_missing_files(folder)
     _warn_of_partial_rescue(folder)
 
-    if any(plugin.handler.gather(lacks_averaged_weights(folder))):
+    needs_full_check = (folder / JIT_MARKER).exists() or RESCUED in read_manifest(folder)
+    if any(gather(lacks_averaged_weights(folder))):
         _check_checkpoint_readable(plugin, folder)
         checkpoint.check_ranks_see_same_checkpoint(plugin, folder)
-    elif not is_stock or any(plugin.handler.gather(_needs_full_check(folder))):
+    elif not is_stock or any(gather(needs_full_check)):
         _check_checkpoint_readable(plugin, folder)
     else:
         _check_same_checkpoint_step(plugin, folder)
@@ -164,18 +168,6 @@ def _warn_of_partial_rescue(folder: Path) -> None:
             f"{folder} was saved after a machine failure, without the script's {' and '.join(skipped)}. "
             "It has all trained parameters, but no file that the script would have added."
         )
-
-
-def _needs_full_check(folder: Path) -> bool:
-    return (folder / JIT_MARKER).exists() or RESCUED in read_manifest(folder)
-
-
-def _share_checkpoint_and_best(plugin: DecentralizedPlugin, folder: Path, compares: bool) -> None:
-    """Send a checkpoint to the machines that lack it, and the best one, which the end loads. Collective."""
-    copies.share_checkpoint(plugin, folder, compares)
-    best = plugin.handler.gather(read_state_entry(folder, "best_model_checkpoint"))[0]
-    if isinstance(best, str) and Path(best).name.startswith(TRAINER_PREFIX):
-        copies.share_checkpoint(plugin, folder.parent / Path(best).name)
 
 
 def _count_saved_processes(folder: Path) -> int:

@@ -57,9 +57,9 @@ from hf_decentral.trainer.checkpoints.write.writer import TrainerCheckpoints
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.upstream import is_overridden
 from hf_decentral.utils.combinations import FALLS_BACK, SAVE_ON_LOSS
+from hf_decentral.utils.method_wrappers import Method
 from hf_decentral.utils.patching import temporarily_set_attributes
 
-Method = Callable[..., Any]
 PARTIAL_PREFIX = "partial-"
 _POLL_SECONDS = 0.25
 _UPDATE_SECONDS = 30.0  # a longer update is taken to be waiting for the lost worker
@@ -95,7 +95,7 @@ class LastStepRescuer:
             k for k, (_, seed, _) in enumerate(gathered) if seed == torch.initial_seed()
         ]
         self._is_sharded = bool(trainer.plugin.backend.sharding)
-        obstacle = _find_obstacle(trainer, _has_local_replica(trainer))
+        obstacle = _find_obstacle(trainer)
         # Until this call has a checkpoint, the run resumes from an earlier call's.
         last = folder.read_statuses().get(os.getpid(), WorkerSaveStatus())
         later_request = call.later_resume_request
@@ -117,16 +117,11 @@ class LastStepRescuer:
         self._skipped = _list_skipped_methods(trainer)
         self._expected_files: set[str] | None = None  # those of a scheduled save, once one is known
         if self._skipped and call.checkpoint and not self._is_sharded:
-            self._expect_files_of(Path(call.checkpoint))
-
-    def _expect_files_of(self, checkpoint: Path) -> None:
-        manifest = read_manifest(checkpoint)
-        if not {SKIPPED, SHARDS} & manifest.keys():
-            files = list_shared_files(checkpoint) | {
-                *list_missing_files(checkpoint),
-                *manifest.get(LACKS, ()),
-            }
-            self.expect_files(files)
+            checkpoint = Path(call.checkpoint)
+            manifest = read_manifest(checkpoint)
+            if not {SKIPPED, SHARDS} & manifest.keys():
+                lacking = {*list_missing_files(checkpoint), *manifest.get(LACKS, ())}
+                self.expect_files(list_shared_files(checkpoint) | lacking)
 
     def expect_files(self, files: set[str]) -> None:
         """Note the files of a scheduled checkpoint on all disks. A rescue is complete only with these."""
@@ -223,7 +218,7 @@ class LastStepRescuer:
     def _sample_weights(self) -> None:
         with self._lock:
             self._sample = WeightSample(self._trainer)
-            self._sampled_catch_ups = self._count_catch_ups()
+            self._sampled_catch_ups = self._trainer.plugin.handler.streams.rewrites
             if self._device.type == "cuda":
                 self._updated = torch.cuda.current_stream(self._device).record_event()
 
@@ -234,12 +229,9 @@ class LastStepRescuer:
             yield
             self._sample_weights()
 
-    def _count_catch_ups(self) -> int:
-        return self._trainer.plugin.handler.streams.rewrites
-
     def _follow_catch_up(self) -> None:
         """Sample the weights again if streamed gossip has changed them, since each round leaves a replica."""
-        if self._count_catch_ups() != self._sampled_catch_ups:
+        if self._trainer.plugin.handler.streams.rewrites != self._sampled_catch_ups:
             self._sample_weights()
 
     def mark(self, control: TrainerControl | None = None) -> None:
@@ -438,20 +430,15 @@ def _list_skipped_methods(trainer: PluginTrainer) -> list[str]:
     return skipped
 
 
-def _has_local_replica(trainer: PluginTrainer) -> bool:
-    """Return whether the processes that can save this replica are all on this machine. Collective."""
+def _find_obstacle(trainer: PluginTrainer) -> str:
+    """Return why no worker of this run can save alone, or an empty string. Collective."""
     machines = trainer.plugin.handler.gather(get_machine())
-    holders = {machines[rank] for rank in trainer.plugin.backend.list_rescue_ranks()}
-    return len(holders) == 1 and not getattr(trainer, "is_distributed_loading_by_transformers", False)
-
-
-def _find_obstacle(trainer: PluginTrainer, has_replica: bool) -> str:
-    """Return why no worker of this run can save alone, or an empty string."""
+    replica_machines = {machines[rank] for rank in trainer.plugin.backend.list_rescue_ranks()}
     if trainer.plugin.processes == 1:
         return "the run had only one worker"
     if obstacle := _find_gossip_obstacle(trainer.plugin):
         return obstacle
-    if not has_replica:
+    if len(replica_machines) != 1 or getattr(trainer, "is_distributed_loading_by_transformers", False):
         return FALLS_BACK[SAVE_ON_LOSS]["other sharding than FSDP2 in a machine"]
     return ""
 

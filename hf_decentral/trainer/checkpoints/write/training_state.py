@@ -51,8 +51,7 @@ _SAVE_AND_LOAD_METHODS = (
 def would_stock_trainer_misread_state(trainer: PluginTrainer) -> bool:
     """Return whether a job without this package would misread the state that is being saved."""
     plugin = trainer.plugin
-    groups = getattr(trainer.optimizer, "param_groups", ())
-    accumulates_over_steps = any("horizon" in group and get_window(group) > 1 for group in groups)
+    accumulates_over_steps = any(get_window(group) > 1 for group in _list_accumadam_groups(trainer))
     has_progress_in_worker_files = bool(plugin.handler.streams) and worker_files.saves_workers(trainer.args)
     return (
         accumulates_over_steps
@@ -228,7 +227,11 @@ class TrainingStateFiles:
             state = worker_files.collect_worker_state(plugin, trainer.lr_scheduler, local_tensors)
             workers.write_worker_file(plugin, writer, state)
         else:
-            worker_files.save_residuals(plugin, writer.path)
+            residuals = workers.collect_residuals(plugin)
+            if residuals:
+                write_state(
+                    residuals, writer.path / workers.RESIDUALS.format(plugin.accelerator.process_index)
+                )
         if trainer.args.save_only_model:
             trainer._save_rng_state(str(writer.path))
 

@@ -19,7 +19,6 @@ optimizer.pt, but:
 from __future__ import annotations
 
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -27,10 +26,7 @@ import torch
 from hf_decentral.job.checkpoint import replicas, snapshot
 from hf_decentral.job.checkpoint import workers as checkpoint
 from hf_decentral.job.checkpoint.commit import CheckpointWriter
-from hf_decentral.job.checkpoint.folder import (
-    FROZEN_WEIGHTS,
-)
-from hf_decentral.job.checkpoint.shards import write_state
+from hf_decentral.job.checkpoint.folder import FROZEN_WEIGHTS
 from hf_decentral.job.checkpoint.snapshot import State
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 
@@ -93,12 +89,6 @@ def exclude_base_model_keys(model: Any, names: Sequence[str]) -> set[str]:
     """Return ``names`` without the weights of an adapter's base model, which the script loads itself."""
     adapters = set(getattr(model, "peft_config", None) or ())
     return {name for name in names if not adapters or adapters & set(name.split("."))}
-
-
-def save_residuals(plugin: DecentralizedPlugin, folder: Path) -> None:
-    """Write this process's quantization residuals to the checkpoint ``folder``, if it has any."""
-    if residuals := checkpoint.collect_residuals(plugin):
-        write_state(residuals, folder / checkpoint.RESIDUALS.format(plugin.accelerator.process_index))
 
 
 def has_optimizer_state(plugin: DecentralizedPlugin, args: Any) -> bool:

@@ -618,11 +618,8 @@ class TrainerCheckpoints:
         """Write the optimizer and the scheduler, unless only the workers' own files hold them."""
         if not replicas.must_save_without_averaging(self._trainer.plugin.handler):
             with self.defer_errors(), self._record_written_file_names(folder), keep_state_dict_sharded():
-                files = (
-                    self._current_save.state_files
-                    if self._current_save
-                    else TrainingStateFiles(self._trainer)
-                )
+                save = self._current_save
+                files = save.state_files if save else TrainingStateFiles(self._trainer)
                 files.write_stock_files(original, Path(folder))
 
     def write_random_state(self, original: Method, folder: str) -> None:
