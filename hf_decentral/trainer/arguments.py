@@ -191,11 +191,8 @@ def set_optim_from_settings(args: Any) -> None:
         optim = read_optim_setting(sys.argv, explicit)
         if optim:
             apply_launch_optim(args, optim, is_flag=False)
-    _set_optim_from_algorithm(args, settings)
 
-
-def _set_optim_from_algorithm(args: Any, settings: Settings) -> None:
-    """Replace the default ``--optim`` by the optimizer that ``--algorithm`` implies, and say so."""
+    # The optimizer that --algorithm implies replaces only the default one.
     algorithm = settings.build_algorithm()
     if algorithm is None or _optim_to_string(args.optim) != str(TrainingArguments.default_optim):
         return

@@ -62,6 +62,7 @@ class BalancedTrainerPatches:
 
     def __init__(self, trainer: Trainer) -> None:
         self._trainer = cast(PluginTrainer, trainer)
+        self._gather = self._trainer._make_desync_detecting_gather("the next batches of the data")
         self._membership = Membership.from_settings(self._trainer.plugin.settings)
         self._launches = self._membership.launches
         self._is_same_batch = self._trainer.plugin.settings.same_batch
@@ -123,8 +124,7 @@ class BalancedTrainerPatches:
                 is_interruptible=True,
                 find_padding_rule=find_rule,
             )
-            gather = trainer._make_desync_detecting_gather("the next batches of the data")
-            started = create_batch_balancer(trainer.plugin, loader, gather, script, accumulation)
+            started = create_batch_balancer(trainer.plugin, loader, self._gather, script, accumulation)
         except CannotBalanceError as reason:
             fall_back_to_equal_batch_sizes(trainer.plugin, reason)
             return None
@@ -144,7 +144,7 @@ class BalancedTrainerPatches:
         if trainer.plugin.handler.replicas_differ or self._is_same_batch or self._membership.can_change:
             return
         count = count_weights_outside_model(trainer)
-        if count := max(trainer._make_desync_detecting_gather("the next batches of the data")(count)):
+        if count := max(self._gather(count)):
             raise CannotBalanceError(
                 f"the optimizer has {count:,} parameters outside the model, which each worker trains on its "
                 "own samples, as under DDP. To average them, make them part of the model, or give "
@@ -154,9 +154,8 @@ class BalancedTrainerPatches:
     def _check_no_callback_between_passes(self) -> None:
         """Keep DDP's passes for ``on_substep_end``, which would come before any pass has run. Collective."""
         trainer = self._trainer
-        gather = trainer._make_desync_detecting_gather("the next batches of the data")
         # A script may add its callback on one worker only.
-        if not (callback := max(gather(find_custom_callback(trainer, "on_substep_end")))):
+        if not (callback := max(self._gather(find_custom_callback(trainer, "on_substep_end")))):
             return
         advice = "move that code to on_pre_optimizer_step() or on_step_end()"
         reason = f"{callback} may read each micro-batch's gradients. To balance, {advice}"

@@ -7,16 +7,15 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
+from torch.utils.data import IterableDataset
 from transformers.trainer_utils import has_length
 
-from hf_decentral.job.checkpoint.disks import Gather
 from hf_decentral.trainer import data
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.iterable_datasets import (
     EndOfDataSynchronizer,
     SampleShardedDataset,
     find_resume_position,
-    make_dataset_evenly_shardable,
 )
 from hf_decentral.trainer.iterable_position import restore_and_record_position
 from hf_decentral.utils.method_wrappers import Method, TrainerLayer, install_wrappers, wraps_method
@@ -30,6 +29,7 @@ class BatchLockstep:
 
     def __init__(self, trainer: PluginTrainer) -> None:
         self._trainer = trainer
+        self._gather = trainer._make_desync_detecting_gather("the next batches of the data")
         # This pair is the epoch in which train() starts, and the number of its batches to skip.
         self._start = (0, 0)
         self._tokens_by_worker: list[int] = []
@@ -42,7 +42,7 @@ class BatchLockstep:
 
     def forget_end_of_data(self) -> None:
         """Forget where the data of an earlier ``train()`` has ended."""
-        self._end_of_data = EndOfDataSynchronizer(self._make_gather_for_batches())
+        self._end_of_data = EndOfDataSynchronizer(self._gather)
 
     def make_shardable(self, dataset: Any, is_training: bool) -> Any:
         """Return the dataset, wrapped if Accelerate has to split it by sample instead of by file."""
@@ -51,9 +51,10 @@ class BatchLockstep:
             # With --same-batch, evaluation must see the samples in a single process's order. The workers can
             # restore that order if the dataset is split by sample instead of by file.
             return SampleShardedDataset(dataset)
-        if self._trainer._is_plain_ddp:
+        if self._trainer._is_plain_ddp or not isinstance(dataset, IterableDataset):
             return dataset
-        return make_dataset_evenly_shardable(dataset, plugin.processes)
+        has_uneven_shards = getattr(dataset, "n_shards", 0) % plugin.processes != 0
+        return SampleShardedDataset(dataset) if has_uneven_shards else dataset
 
     def choose_start_epoch_and_batch(
         self,
@@ -71,10 +72,9 @@ class BatchLockstep:
         """
         trainer = self._trainer
         is_length_unknown = epochs == sys.maxsize
-        if trainer.args.max_steps <= 0:
-            data.warn_if_epoch_length_changed(trainer.state, per_epoch)
-        elif not is_length_unknown:
-            data.warn_if_resumed_elsewhere_in_data(trainer.state, per_epoch)
+        has_max_steps = trainer.args.max_steps > 0
+        if not (has_max_steps and is_length_unknown):
+            data.warn_if_epoch_length_changed(trainer.state, per_epoch, has_max_steps)
 
         self._start = stock_start
         if is_length_unknown and stock_start != (0, 0) and not trainer._is_plain_ddp:
@@ -95,10 +95,9 @@ class BatchLockstep:
         if trainer._is_plain_ddp:
             with trainer.plugin.handler.traffic.time_wait():
                 return original(batches, device)
-        gather = self._make_gather_for_batches()
 
         def gather_counts(count: torch.Tensor) -> torch.Tensor:
-            self._tokens_by_worker = gather(count.tolist())
+            self._tokens_by_worker = self._gather(count.tolist())
             return count.new_tensor(self._tokens_by_worker)
 
         with temporarily_set_attributes(trainer.accelerator, gather=gather_counts):
@@ -128,6 +127,3 @@ class BatchLockstep:
         if trainer.plugin.handler.replicas_differ and isinstance(num_items, torch.Tensor):
             num_items = data.average_token_count_over_worker_ranks(num_items, trainer.plugin)
         return batches, num_items
-
-    def _make_gather_for_batches(self) -> Gather:
-        return self._trainer._make_desync_detecting_gather("the next batches of the data")

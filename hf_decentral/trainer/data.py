@@ -215,26 +215,22 @@ def sync_step_counts_to_shortest_loader(gather: Gather, step_counts: tuple[Any, 
     return (epochs, steps_per_epoch, examples, samples, batch_size, batches_per_epoch, max_steps)
 
 
-def warn_if_epoch_length_changed(state: Any, steps_per_epoch: int) -> None:
+def warn_if_epoch_length_changed(state: TrainerState, steps_per_epoch: int, has_max_steps: bool) -> None:
     """Warn if a resumed run has a different number of steps per epoch than its checkpoint had."""
     step = state.global_step
     epoch = state.epoch or 0
-    if state.is_local_process_zero and abs(epoch * steps_per_epoch - step) > 1:
-        logger.warning(
-            "The checkpoint reached epoch %.2f in %d steps, but an epoch now has %d steps. The run continues "
-            "as if at epoch %.2f, with %d steps left. To keep its length, set --max_steps.",
-            epoch, step, steps_per_epoch, step / steps_per_epoch, max(0, state.max_steps - step),
-        )  # fmt: skip
-
-
-def warn_if_resumed_elsewhere_in_data(state: TrainerState, steps_per_epoch: int) -> None:
-    """Warn if a resumed run of a fixed number of steps continues elsewhere in the data than it stopped."""
-    step = state.global_step
-    epoch = state.epoch or 0
-    if state.is_local_process_zero and abs(epoch * steps_per_epoch - step) > 1:
+    if not state.is_local_process_zero or abs(epoch * steps_per_epoch - step) <= 1:
+        return
+    if has_max_steps:
         logger.warning(
             "The checkpoint reached epoch %.2f in %d steps, but the run continues as if at epoch %.2f, since "
             "the global batch or the data has changed. Give %s at a resume only if the saved run had it too, "
             "or had one worker.",
             epoch, step, step / steps_per_epoch, SAME_BATCH,
+        )  # fmt: skip
+    else:
+        logger.warning(
+            "The checkpoint reached epoch %.2f in %d steps, but an epoch now has %d steps. The run continues "
+            "as if at epoch %.2f, with %d steps left. To keep its length, set --max_steps.",
+            epoch, step, steps_per_epoch, step / steps_per_epoch, max(0, state.max_steps - step),
         )  # fmt: skip

@@ -105,13 +105,3 @@ class SampleShardedDataset(IterableDataset[Any]):
     def set_epoch(self, epoch: int) -> None:
         """Set the epoch, which seeds the dataset's shuffling."""
         self._dataset.set_epoch(epoch)
-
-
-def make_dataset_evenly_shardable(data: Any, workers: int) -> Any:
-    """Return a data set that Accelerate will split evenly among the workers.
-
-    An iterable dataset whose file shards do not divide evenly is wrapped, so that it is split by sample.
-    """
-    if isinstance(data, IterableDataset) and getattr(data, "n_shards", workers) % workers != 0:
-        return SampleShardedDataset(data)
-    return data

@@ -97,8 +97,8 @@ class SyncedCallbackHandler(CallbackHandler):
         handler: CallbackHandler,
         gather: Gather,
         use_averaged_weights: Callable[[], AbstractContextManager[None]] | None,
-        before_optimizer_step: Callable[[], None] = lambda: None,
-        plugin: DecentralizedPlugin | None = None,
+        before_optimizer_step: Callable[[], None],
+        plugin: DecentralizedPlugin | None,
     ) -> None:
         super().__init__(
             handler.callbacks,
@@ -124,9 +124,13 @@ class SyncedCallbackHandler(CallbackHandler):
         self._jointly_saved_step = step
 
     def sync_flags_if_callback_handles(self, control: TrainerControl, *events: str) -> None:
-        """Synchronize the control flags if a callback handles one of these events. Collective."""
-        if self._events_to_sync.intersection(events):
-            self._sync_control_flags(control)
+        """Set each flag that any worker has set, if a callback handles one of these events. Collective."""
+        if not self._events_to_sync.intersection(events):
+            return
+        flags = {flag for flag in _CONTROL_FLAGS if getattr(control, flag)} | self._deferred_flags
+        self._deferred_flags = set()
+        for flag in set().union(*self._gather(flags)):
+            setattr(control, flag, True)
 
     def call_event(self, event: str, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
         """Call the callbacks, then synchronize the control flags if this event may have changed them."""
@@ -207,13 +211,6 @@ class SyncedCallbackHandler(CallbackHandler):
     def _has_save_callback(self) -> bool:
         methods = (getattr(callback.on_save, "__func__", None) for callback in self.callbacks)
         return any(method is not TrainerCallback.on_save for method in methods)
-
-    def _sync_control_flags(self, control: Any) -> None:
-        """Set each ``TrainerControl`` flag, such as ``should_save``, that any worker has set. Collective."""
-        flags = {flag for flag in _CONTROL_FLAGS if getattr(control, flag)} | self._deferred_flags
-        self._deferred_flags = set()
-        for flag in set().union(*self._gather(flags)):
-            setattr(control, flag, True)
 
     def _list_events_to_sync(self) -> set[str]:
         """Return the events after which this worker's callbacks may disagree with the other workers'."""

@@ -74,7 +74,9 @@ class SameBatchPatches:
             if isinstance(shard, BatchSamplerShard) and processes == 1:
                 shard.even_batches = False  # one process does not fill up its last batch
         if isinstance(loader, DataLoaderDispatcher) and has_length(loader):
-            _count_batches_for(loader, processes)
+            dispatcher: DataLoaderDispatcher = loader
+            # It then divides its length by these processes, and not by all.
+            dispatcher.state = Overlay(dispatcher.state, num_processes=processes)
         return loader
 
     @wraps_method(TrainerLayer.SAME_BATCH, "_get_train_sampler")
@@ -92,11 +94,6 @@ class SameBatchPatches:
         self, original: Callable[[TrainingArguments], int], args: TrainingArguments
     ) -> int:
         return original(args) // self._trainer.plugin.workers
-
-
-def _count_batches_for(loader: DataLoaderDispatcher, processes: int) -> None:
-    """Make a dispatcher divide its length by these processes, and not by all."""
-    loader.state = Overlay(loader.state, num_processes=processes)
 
 
 def would_accept_same_batch(trainer: PluginTrainer, loader: object) -> bool:
