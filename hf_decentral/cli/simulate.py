@@ -45,13 +45,13 @@ class SimulateCommand(SweepSettings):
         self.check()
         if self.json is not None:
             files.check_writable(self.json)
-        from hf_decentral.tools.simulator.sweep import SweepRunner, SweepRunStore
+        from hf_decentral.tools.simulator.sweep import SweepRunStore, run_sweep
 
         store = SweepRunStore(self.output_dir)
         for warning in self.list_ignored_flag_warnings():
             errors.print(warning, markup=False, soft_wrap=True)
         try:
-            runs, refused = SweepRunner(self, store).run()
+            runs, refused = run_sweep(self, store)
         except KeyboardInterrupt:
             stopped = f"interrupted; finished runs are in {self.output_dir}; continue with --resume"
             errors.print(stopped, markup=False, soft_wrap=True)

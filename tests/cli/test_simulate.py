@@ -17,7 +17,7 @@ from hf_decentral.cli import main
 from hf_decentral.cli.simulate import SimulateCommand
 from hf_decentral.tools.simulator import plots
 from hf_decentral.tools.simulator.lockstep import LockstepSimulation
-from hf_decentral.tools.simulator.sweep import SweepRunner, SweepRunStore
+from hf_decentral.tools.simulator.sweep import SweepRunStore, run_sweep
 from tests.warm import PYTHON, ROOT
 
 Typed = Callable[..., tuple[int, str, str]]
@@ -99,7 +99,7 @@ def test_table_plots_and_json(typed: Typed):
 def test_settings_reach_the_runs(tmp_path: Path):
     def only(**changes: Any) -> dict[str, Any]:
         values = {"algorithms": "dpsgd", "workers": "4", "dim": 5, "steps": 6, **changes}
-        (product,) = SweepRunner(SimulateCommand(**values), SweepRunStore(tmp_path)).run().runs
+        (product,), _ = run_sweep(SimulateCommand(**values), SweepRunStore(tmp_path))
         return product
 
     plain = only()

@@ -75,7 +75,7 @@ def test_the_table_has_every_algorithm_with_its_source_and_limits():
 @pytest.mark.slow
 def test_the_commands_parse_and_the_simulation_runs_with_every_algorithm(tmp_path: Path):
     from hf_decentral.cli.simulate import SimulateCommand
-    from hf_decentral.tools.simulator.sweep import SweepRunner, SweepRunStore
+    from hf_decentral.tools.simulator.sweep import SweepRunStore, run_sweep
 
     parsed = {
         verb: _build_commands()[verb].make_context(verb, words).params
@@ -85,7 +85,7 @@ def test_the_commands_parse_and_the_simulation_runs_with_every_algorithm(tmp_pat
     assert launch[launch.index("--optim") + 1] in table.names()
     settings = replace(SimulateCommand(**parsed["simulate"]), steps=2, output_dir=tmp_path)
     settings.check()
-    runs, refused = SweepRunner(replace(settings, algorithms="all"), SweepRunStore(tmp_path)).run()
+    runs, refused = run_sweep(replace(settings, algorithms="all"), SweepRunStore(tmp_path))
     assert not refused and {item["algorithm"] for item in runs} == {*TABLE}
 
 

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, replace
 from itertools import product
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 from tqdm import tqdm
 
@@ -141,100 +141,86 @@ class SweepRunStore:
         return self._folder / f"{make_run_file_name(description)}.json"
 
 
-class SweepResult(NamedTuple):
-    """The finished and the failed runs of a sweep, as dicts for JSON."""
+def run_sweep(
+    settings: SweepSettings, store: SweepRunStore
+) -> tuple[list[dict[str, Any]], list[dict[str, Any]]]:
+    """Simulate each combination of a sweep in turn. A run that fails does not stop the others.
 
-    runs: list[dict[str, Any]]  # ``SimulationResult.as_dict()``, plus the problem's ``optimum`` or None
-    refused: list[dict[str, Any]]  # a `SweepCombination` (seed None: all of them) and the ``reason``
+    Returns:
+        The finished runs: ``SimulationResult.as_dict()``, plus the problem's ``optimum`` or None. And the
+        refused ones: the fields of a :class:`SweepCombination` (seed None: all of them) and the ``reason``.
+    """
+    runs = []
+    refused = []
+    invalid: set[SweepCombination] = set()  # failed for every seed; stored with seed 0
+    problem_by_seed: dict[int, Problem] = {}  # only the current seed's: data may be large
+    planned = list_combinations(settings)
+    with tqdm(planned, desc="runs", unit="run", disable=None) as bar:
+        for number, combination in enumerate(bar, 1):
+            if replace(combination, seed=0) in invalid:
+                continue
+            seed = combination.seed
+            try:
+                # Check first: building an oversized problem would itself take minutes and much memory.
+                footprint.check_parameters_fit_in_memory(combination.workers, settings.dim or 1)
+                if seed not in problem_by_seed:
+                    problem_by_seed.clear()
+                    problem_by_seed[seed] = problems.build(settings.problem, settings.dim, seed)
+                run = _load_or_simulate(settings, store, combination, problem_by_seed[seed])
+            except (CheckpointError, DataError):
+                raise
+            except DecentralizedError as error:
+                # These errors come from the settings, so other seeds would fail too.
+                always = isinstance(error, SettingsError | TopologyError)
+                refused.append(
+                    {**asdict(combination), "seed": None if always else seed, "reason": str(error)}
+                )
+                if always:
+                    invalid.add(replace(combination, seed=0))
+                result = "could not run"
+            else:
+                runs.append(run)
+                result = "not finite" if run["loss"] is None else f"loss {run['loss']:.4g}"
+            if bar.disable:  # stderr is a log file, which gets a line for each run instead
+                tqdm.write(f"{number}/{len(planned)} {combination}: {result}", file=sys.stderr)
+    return runs, refused
 
 
-class SweepRunner:
-    """Simulates each combination of a sweep's settings (algorithm, topology, seed and so on) in turn."""
-
-    def __init__(self, settings: SweepSettings, store: SweepRunStore) -> None:
-        self._settings = settings
-        self._store = store
-        self._problem: tuple[int, Problem] | None = None  # only the current seed's: data may be large
-
-    def run(self) -> SweepResult:
-        """Simulate every run of the sweep and return the results. A run that fails is listed in the result's
-        ``refused`` and does not stop the others.
-        """
-        outcome = SweepResult([], [])
-        invalid: set[SweepCombination] = set()  # failed for every seed; stored with seed 0
-        planned = list_combinations(self._settings)
-        with tqdm(planned, desc="runs", unit="run", disable=None) as bar:
-            for number, combination in enumerate(bar, 1):
-                if replace(combination, seed=0) in invalid:
-                    continue
-                try:
-                    run = self._load_or_simulate(combination)
-                except (CheckpointError, DataError):
-                    raise
-                except DecentralizedError as error:
-                    # These errors come from the settings, so other seeds would fail too.
-                    always = isinstance(error, SettingsError | TopologyError)
-                    seed = None if always else combination.seed
-                    outcome.refused.append({**asdict(combination), "seed": seed, "reason": str(error)})
-                    if always:
-                        invalid.add(replace(combination, seed=0))
-                    result = "could not run"
-                else:
-                    outcome.runs.append(run)
-                    result = "not finite" if run["loss"] is None else f"loss {run['loss']:.4g}"
-                if bar.disable:  # stderr is a log file, which gets a line for each run instead
-                    tqdm.write(f"{number}/{len(planned)} {combination}: {result}", file=sys.stderr)
-        return outcome
-
-    def _load_or_simulate(self, combination: SweepCombination) -> dict[str, Any]:
-        """Return the stored run if ``--resume`` finds one; otherwise simulate and store it."""
-        settings = self._settings
-        seed = combination.seed
-        # Check first: building an oversized problem would itself take minutes and much memory.
-        footprint.check_parameters_fit_in_memory(combination.workers, settings.dim or 1)
-        if self._problem is None or self._problem[0] != seed:
-            self._problem = None
-            self._problem = seed, problems.build(settings.problem, settings.dim, seed)
-        problem = self._problem[1]
-        description = {**collect_run_identity(settings, combination), "data": problem.data_fingerprint}
-        run = self._store.read(description) if settings.resume else None
-        if run or not settings.resume:
-            # Ctrl-C may have left a checkpoint beside a finished run.
-            self._store.delete_checkpoint(description)
-        return run or self._store.write(
-            description,
-            self._simulate_combination(combination, problem, self._store.get_checkpoint_path(description)),
+def _load_or_simulate(
+    settings: SweepSettings, store: SweepRunStore, combination: SweepCombination, problem: Problem
+) -> dict[str, Any]:
+    """Return the stored run if ``--resume`` finds one; otherwise simulate and store it."""
+    description = {**collect_run_identity(settings, combination), "data": problem.data_fingerprint}
+    stored = store.read(description) if settings.resume else None
+    if stored or not settings.resume:
+        # Ctrl-C may have left a checkpoint beside a finished run.
+        store.delete_checkpoint(description)
+    if stored:
+        return stored
+    with tqdm(total=settings.steps, desc=str(combination), leave=False, disable=None) as bar:
+        run = simulate(
+            problem,
+            combination.algorithm,
+            combination.topology,
+            combination.workers,
+            steps=settings.steps,
+            lr=combination.lr,
+            seed=combination.seed,
+            averaging=settings.averaging,
+            order=settings.order,
+            period=settings.period,
+            delay=settings.delay,
+            skew=combination.skew,
+            record=settings.record,
+            cluster=settings.build_cluster(combination.workers),
+            deaths=settings.parse_death_or_join_times("deaths"),
+            joins=settings.parse_death_or_join_times("joins"),
+            progress=lambda done: bar.update(done - bar.n) and None,
+            save=store.get_checkpoint_path(description),
+            batch=settings.batch_size,
+            nan=settings.nan,
+            deadline=settings.get_flag_value_for_algorithm("deadline", combination.algorithm),
+            diagnostics=settings.diagnostics,
         )
-
-    def _simulate_combination(
-        self, combination: SweepCombination, problem: Problem, checkpoint: Path
-    ) -> dict[str, Any]:
-        """Simulate one combination, resuming from its checkpoint if there is one."""
-        settings = self._settings
-        with tqdm(total=settings.steps, desc=str(combination), leave=False, disable=None) as bar:
-            run = simulate(
-                problem,
-                combination.algorithm,
-                combination.topology,
-                combination.workers,
-                steps=settings.steps,
-                lr=combination.lr,
-                seed=combination.seed,
-                averaging=settings.averaging,
-                order=settings.order,
-                period=settings.period,
-                delay=settings.delay,
-                skew=combination.skew,
-                record=settings.record,
-                cluster=settings.build_cluster(combination.workers),
-                deaths=settings.parse_death_or_join_times("deaths"),
-                joins=settings.parse_death_or_join_times("joins"),
-                progress=lambda done: bar.update(done - bar.n) and None,
-                save=checkpoint,
-                batch=settings.batch_size,
-                nan=settings.nan,
-                deadline=settings.get_flag_value_for_algorithm("deadline", combination.algorithm),
-                diagnostics=settings.diagnostics,
-            )
-        # Use the requested names, by which the report groups the runs.
-        return {**run.as_dict(), **asdict(combination), "optimum": problem.optimum}
+    # Use the requested names, by which the report groups the runs.
+    return store.write(description, {**run.as_dict(), **asdict(combination), "optimum": problem.optimum})
