@@ -31,9 +31,8 @@ def estimate_and_check_memory(model: nn.Module, make_optimizer: OptimizerFactory
     params = [p for p in model.parameters() if p.requires_grad]
     elements = sum(p.numel() for p in params)
     size = sum(p.nbytes for p in params)
-    per_worker = int(
-        (_BASE_MULTIPLE + _estimate_averaging_memory_factor(plan)) * size
-    ) + _measure_optimizer_state_bytes(model, make_optimizer)
+    multiple = _BASE_MULTIPLE + _estimate_averaging_memory_factor(plan)
+    per_worker = int(multiple * size) + _measure_optimizer_state_bytes(model, make_optimizer)
     whole = sum(t.nbytes for t in (*model.parameters(), *model.buffers()))
     shared = CHUNK_BYTES + _MODEL_COPIES * whole
     workers = plan.topology.workers

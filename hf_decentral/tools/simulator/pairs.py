@@ -216,7 +216,12 @@ class PairwiseGossipSimulator:
         """
         state = {name.lstrip("_"): getattr(self, name) for name in _SAVED_ATTRIBUTES}
         queue = [(time, int(kind), worker, life) for time, kind, worker, life in self._queue]
-        return {name: _copy_collection_to_list(value) for name, value in {**state, "queue": queue}.items()}
+        for name, value in state.items():
+            if isinstance(value, set):
+                state[name] = sorted(value)
+            elif isinstance(value, list):
+                state[name] = list(value)
+        return {**state, "queue": queue}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restore the state returned by :meth:`state_dict`."""
@@ -311,11 +316,6 @@ class PairwiseGossipSimulator:
         self._absent.discard(worker)
         self._reset_worker(worker)
         self._start_step(worker, replicas)
-
-
-def _copy_collection_to_list(value: Any) -> Any:
-    """Return a set or list as a new list, and any other value unchanged."""
-    return sorted(value) if isinstance(value, set) else [*value] if isinstance(value, list) else value
 
 
 # Without the underscore, these names are keys of checkpoints.

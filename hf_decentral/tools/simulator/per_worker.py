@@ -61,9 +61,14 @@ def build_stacked_optimizer(
     stacked = {id(p): params[name] for name, p in model.named_parameters() if name in params}
     for group in single.param_groups:
         group["params"] = [stacked[id(p)] for p in group["params"]]
-    return VectorizedOptimizer.from_optimizer(
-        single, lambda worker: SingleWorkerOptimizer(worker, params, model, make_optimizer)
-    )
+    # It is changed in place, and so remains an instance of its class.
+    kind = type(single)
+    single.__class__ = type(kind.__name__, (VectorizedOptimizer, kind), {})
+    single._patch_step_function()  # torch's hooks belong around the step of the new class
+    together = cast(VectorizedOptimizer, single)
+    together._make = lambda worker: SingleWorkerOptimizer(worker, params, model, make_optimizer)
+    together._own = {}
+    return together
 
 
 class SingleWorkerOptimizer:
@@ -138,19 +143,6 @@ class VectorizedOptimizer(StackedOptimizer):
 
     _make: Callable[[int], SingleWorkerOptimizer]
     _own: dict[int, SingleWorkerOptimizer]
-
-    @staticmethod
-    def from_optimizer(
-        optimizer: Optimizer, make_worker_optimizer: Callable[[int], SingleWorkerOptimizer]
-    ) -> VectorizedOptimizer:
-        """Turn ``optimizer`` into a ``VectorizedOptimizer`` in place; it remains an instance of its class."""
-        kind = type(optimizer)
-        optimizer.__class__ = type(kind.__name__, (VectorizedOptimizer, kind), {})
-        optimizer._patch_step_function()  # torch's hooks belong around the step of the new class
-        together = cast(VectorizedOptimizer, optimizer)
-        together._make = make_worker_optimizer
-        together._own = {}
-        return together
 
     def step(self, closure: Callable[[], Any] | None = None) -> None:  # type: ignore[override]
         """Take an optimizer step for all workers at once, except those listed in ``idle``."""

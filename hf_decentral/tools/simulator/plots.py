@@ -180,7 +180,10 @@ def _build_subplot_grid(
     for curve in curves:
         axes = panels[worker_counts.index(curve.group.workers)][skews.index(curve.group.skew)]
         label = _make_curve_label(curve.group, common)
-        _draw_curve(axes, curve, {"label": label, **styles[label]})
+        axes.plot(curve.x, curve.median, label=label, **styles[label])
+        colour = styles[label]["color"]
+        if len(curve.group.runs) > 1 and colour != pictures.GREY:
+            axes.fill_between(curve.x, curve.low, curve.high, color=colour, alpha=0.15, linewidth=0)
     for row, workers in enumerate(worker_counts):
         for column, skew in enumerate(skews):
             own = [c for c in curves if (c.group.workers, c.group.skew) == (workers, skew)]
@@ -206,29 +209,17 @@ def _format_diverged_seeds_note(curves: Sequence[PlotCurve], common_topology: st
     """Return subplot title lines such as ``dadam: 2 of 3 seeds``, one for each curve on which only some seeds
     ended with a finite loss.
     """
-    left = [
-        (
-            _make_curve_label(curve.group, common_topology),
-            len(select_runs_with_finite_loss(curve.group.runs)),
-            curve.seeds,
-        )
-        for curve in curves
-    ]
-    lines = [f"\n{label}: {count} of {seeds} seeds" for label, count, seeds in left if count < seeds]
-    more = (
-        f"\n{len(lines) - _MAX_SEED_COUNT_NOTES} more with fewer seeds"
-        if len(lines) > _MAX_SEED_COUNT_NOTES
-        else ""
-    )
-    return "".join(lines[:_MAX_SEED_COUNT_NOTES]) + more
-
-
-def _draw_curve(axes: Any, curve: PlotCurve, style: Mapping[str, Any]) -> None:
-    """Draw a curve's median over seeds, and shade its min-max range unless it is a grey background curve."""
-    axes.plot(curve.x, curve.median, **style)
-    if len(curve.group.runs) > 1 and style["color"] != pictures.GREY:
-        band = {"color": style["color"], "alpha": 0.15, "linewidth": 0}
-        axes.fill_between(curve.x, curve.low, curve.high, **band)
+    lines = []
+    for curve in curves:
+        count = len(select_runs_with_finite_loss(curve.group.runs))
+        if count < curve.seeds:
+            lines.append(
+                f"\n{_make_curve_label(curve.group, common_topology)}: {count} of {curve.seeds} seeds"
+            )
+    note = "".join(lines[:_MAX_SEED_COUNT_NOTES])
+    if len(lines) > _MAX_SEED_COUNT_NOTES:
+        note += f"\n{len(lines) - _MAX_SEED_COUNT_NOTES} more with fewer seeds"
+    return note
 
 
 def _set_axis_scales(axes: Any, curves: Sequence[PlotCurve], x_axis: PlotAxis, y_axis: PlotAxis) -> None:
