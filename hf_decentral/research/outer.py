@@ -87,14 +87,7 @@ def slowmo(beta: float, alpha: float) -> Averaging:
         momentum.copy_(moved)
         x.copy_(anchor)
 
-    return Averaging(
-        _make_exchange_with_outer_step(step),
-        init_outer_optimizer_state,
-        _OUTER_CHECK,
-        joins=False,
-        restart=reset_state_from_parameters,
-        informed=True,
-    )
+    return replace(_build_outer_method(step), informed=True)
 
 
 def diloco(rate: float, momentum: float, codec: Codec | None = None) -> Averaging:
@@ -114,13 +107,7 @@ def diloco(rate: float, momentum: float, codec: Codec | None = None) -> Averagin
     """
     if codec is not None:
         return _build_compressed_diloco(codec, rate, momentum)
-    return Averaging(
-        _make_exchange_with_outer_step(_make_nesterov_step(rate, momentum)),
-        init_outer_optimizer_state,
-        _OUTER_CHECK,
-        joins=False,
-        restart=reset_state_from_parameters,
-    )
+    return _build_outer_method(_make_nesterov_step(rate, momentum))
 
 
 def sparseloco(density: float, rate: float, decay: float) -> Averaging:
@@ -176,13 +163,7 @@ def noloco(rate: float, momentum: float) -> Averaging:
         velocity.mul_(momentum).sub_(_compute_pseudo_gradient(x, anchor, state), alpha=rate)
         x.copy_(anchor.add_(velocity))
 
-    return Averaging(
-        _make_exchange_with_outer_step(step),
-        init_outer_optimizer_state,
-        combine_plan_checks(require_order("atc")),
-        joins=False,
-        restart=reset_state_from_parameters,
-    )
+    return replace(_build_outer_method(step), check=combine_plan_checks(require_order("atc")))
 
 
 def streaming_diloco(
@@ -286,25 +267,24 @@ def _check_outer_lr_and_momentum(outer_lr: float, momentum: float) -> None:
         raise out_of_range_error("outer learning rate", outer_lr, "more than 0", "0.7 is common")
 
 
-def _make_exchange_with_outer_step(outer_step: OuterStep) -> Callable[[Tensor, Round, State], Exchange]:
+def _build_outer_method(outer_step: OuterStep) -> Averaging:
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:
         averaged: Tensor = yield Send(round, x, into=x)
         if not round.is_idle:
             outer_step(averaged, state, slice(None))
         return averaged
 
-    return exchange
+    return Averaging(
+        exchange, init_outer_optimizer_state, _OUTER_CHECK, joins=False, restart=reset_state_from_parameters
+    )
 
 
 def _make_nesterov_step(outer_lr: float, momentum: float) -> OuterStep:
     _check_outer_lr_and_momentum(outer_lr, momentum)
 
     def step(x: Tensor, state: State, span: slice) -> None:
-        x.copy_(
-            _apply_outer_nesterov_step(
-                _compute_pseudo_gradient(x, state["anchor"][:, span], state), state, span, outer_lr, momentum
-            )
-        )
+        gradient = _compute_pseudo_gradient(x, state["anchor"][:, span], state)
+        x.copy_(_apply_outer_nesterov_step(gradient, state, span, outer_lr, momentum))
 
     return step
 
