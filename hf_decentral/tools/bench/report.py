@@ -62,56 +62,39 @@ def summarize_variants(raw_results: Mapping[str, Any], rates: Sequence[str]) -> 
         name: _RepeatedVariantMeasurements(raw_results, name, rates) for name in raw_results["results"][0]
     }
     rival = next((stats for name, stats in blocks.items() if name.startswith("decent_dp:")), None)
-    has_memory = raw_results["results"][0]["none"][0] is not None
-    return [
-        {
+    baseline = blocks["none"]
+    ddp = blocks.get("ddp")
+    cases = []
+    for name, stats in blocks.items():
+        held_bytes, _, notes = raw_results["results"][0][name]
+        low, middle, high = np.quantile(stats.seconds, (0.25, 0.5, 0.75))
+        above_baseline = np.maximum(stats.seconds - baseline.seconds, 0)
+        waited = _median(above_baseline if stats.waited is None else stats.waited)
+        case = {
             "variant": name,
-            **_summarize_variant_timings(blocks[name], blocks["none"], blocks.get("ddp")),
-            "extra_memory_bytes": _compute_extra_memory_bytes(raw_results, name) if has_memory else None,
-            **raw_results["results"][0][name][2],
-            **_compare_updates(blocks[name], blocks["none"], rival),
+            "step_seconds": float(middle),
+            "low": float(low),
+            "high": float(high),
+            "ratio_to_ddp": None if ddp is None else _median(ddp.seconds / stats.seconds),
+            "ratio_to_limit": _median(stats.seconds / np.maximum(baseline.seconds, stats.wire_seconds)),
+            "ratio_to_compute": _median(stats.seconds / baseline.seconds),
+            "sent_bytes": stats.sent,
+            "waited_seconds": waited,
+            "hidden_share": max(0.0, 1 - waited / stats.wire_seconds) if stats.wire_seconds else None,
+            "extra_memory_bytes": None
+            if held_bytes is None
+            else _compute_extra_memory_bytes(raw_results, name),
+            **notes,
         }
-        for name in blocks
-    ]
-
-
-def _summarize_variant_timings(
-    stats: _RepeatedVariantMeasurements,
-    baseline: _RepeatedVariantMeasurements,
-    ddp: _RepeatedVariantMeasurements | None,
-) -> Case:
-    """Return one method's step time and traffic, with its ratios to DDP and to training without
-    communication.
-    """
-    low, middle, high = np.quantile(stats.seconds, (0.25, 0.5, 0.75))
-    above_baseline = np.maximum(stats.seconds - baseline.seconds, 0)
-    waited = _median(above_baseline if stats.waited is None else stats.waited)
-    return {
-        "step_seconds": float(middle),
-        "low": float(low),
-        "high": float(high),
-        "ratio_to_ddp": None if ddp is None else _median(ddp.seconds / stats.seconds),
-        "ratio_to_limit": _median(stats.seconds / np.maximum(baseline.seconds, stats.wire_seconds)),
-        "ratio_to_compute": _median(stats.seconds / baseline.seconds),
-        "sent_bytes": stats.sent,
-        "waited_seconds": waited,
-        "hidden_share": max(0.0, 1 - waited / stats.wire_seconds) if stats.wire_seconds else None,
-    }
-
-
-def _compare_updates(
-    stats: _RepeatedVariantMeasurements,
-    baseline: _RepeatedVariantMeasurements,
-    rival: _RepeatedVariantMeasurements | None,
-) -> Case:
-    """Return the ratios to Decent-DP, and the update's processor time, as far as they were measured."""
-    case = {} if rival is None else {"ratio_to_decent_dp": _median(stats.seconds / rival.seconds)}
-    if stats.updates.size:
-        case["update_seconds"] = _median(stats.updates)
-        case["update_ratio_to_adamw"] = _median(stats.updates / baseline.updates)
         if rival is not None:
-            case["update_ratio_to_decent_dp"] = _median(stats.updates / rival.updates)
-    return case
+            case["ratio_to_decent_dp"] = _median(stats.seconds / rival.seconds)
+        if stats.updates.size:
+            case["update_seconds"] = _median(stats.updates)
+            case["update_ratio_to_adamw"] = _median(stats.updates / baseline.updates)
+            if rival is not None:
+                case["update_ratio_to_decent_dp"] = _median(stats.updates / rival.updates)
+        cases.append(case)
+    return cases
 
 
 def _median(values: NDArray[np.float64]) -> float:
@@ -123,16 +106,13 @@ def summarize_memory(raw_results: Mapping[str, Any]) -> list[Case]:
 
     The result's key ``memory_above_local`` gives this extra memory as a multiple of the parameters' size.
     """
-    return [
-        {
-            "variant": name,
-            "extra_memory_bytes": _compute_extra_memory_bytes(raw_results, name),
-            "memory_above_local": _compute_extra_memory_bytes(raw_results, name)
-            / raw_results["parameter_bytes"],
-        }
-        for name in raw_results["results"][0]
-        if name != "none"
-    ]
+    cases = []
+    for name in raw_results["results"][0]:
+        if name != "none":
+            extra = _compute_extra_memory_bytes(raw_results, name)
+            multiple = extra / raw_results["parameter_bytes"]
+            cases.append({"variant": name, "extra_memory_bytes": extra, "memory_above_local": multiple})
+    return cases
 
 
 class _RepeatedVariantMeasurements:
