@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import ctypes
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 
 # Options of mallopt(3); the large value is the highest to which glibc raises the threshold by itself.
 _TRIM_THRESHOLD = -1
@@ -18,9 +19,18 @@ def keep_freed_memory(limit: int = 2 * _LARGE) -> None:
     _set_option(_TRIM_THRESHOLD, limit)
 
 
-def return_freed_memory() -> None:
-    """Return all but the smallest allocations to the operating system as soon as they are freed."""
+@contextmanager
+def release_freed_memory() -> Iterator[None]:
+    """Make glibc return freed memory to the system inside a ``with`` block, for accurate memory measurements.
+
+    glibc normally caches freed memory, so parameters that were moved to a new buffer would count twice. After
+    the block, caching is set to its maximum, so that timed steps are not slowed down.
+    """
     _set_option(_MMAP_THRESHOLD, _SMALL)
+    try:
+        yield
+    finally:
+        keep_freed_memory()
 
 
 def _set_option(option: int, value: int) -> None:

@@ -312,7 +312,10 @@ def measure_communication_overheads(
     for overhead, name in _list_topologies_for_overhead_measurement(profile):
         expected, copies = predict_step_time_without_overhead(profile, name)
         steps = int(min(max(share / expected - _WARMUP, _MIN_OVERHEAD_STEPS), _MAX_OVERHEAD_STEPS))
-        trainee = make_run(parse_variant(_get_ddp_baseline_name(profile) if name == ALLREDUCE else name))
+        if name == ALLREDUCE:  # DDP gets the bucket size that the planner assumes
+            size = build_sync_method(profile, CandidateStrategy(ALLREDUCE, PLAIN)).bucket_bytes
+            name = "ddp" if size == DDP_BUCKET else f"ddp:{size / MIB:g}mb"
+        trainee = make_run(parse_variant(name))
         took, _ = trainee.time_steps(0, _WARMUP, steps + steps % 2)
         trainee.close()
         del trainee
@@ -320,12 +323,6 @@ def measure_communication_overheads(
         extra.setdefault(overhead, []).append(max(0.0, max(worker_context.gather(took)) - expected) / copies)
         progress("steps with communication")
     return {overhead: fmean(values) for overhead, values in extra.items()}
-
-
-def _get_ddp_baseline_name(profile: ClusterProfile) -> str:
-    """Return the name of the DDP variant with the bucket size that the planner assumes."""
-    size = build_sync_method(profile, CandidateStrategy(ALLREDUCE, PLAIN)).bucket_bytes
-    return "ddp" if size == DDP_BUCKET else f"ddp:{size / MIB:g}mb"
 
 
 def predict_step_time_without_overhead(profile: ClusterProfile, topology_name: str) -> tuple[float, float]:

@@ -191,9 +191,18 @@ def run_workers(
     """
     with tempfile.TemporaryDirectory(prefix="hfd-bench-") as folder:
         logs = [Path(folder) / f"{rank}.txt" for rank in range(hosts.hosts * workers_per_host)]
+        package = str(Path(__file__).resolve().parents[3])
         shared = {
             **os.environ,
-            **_make_common_worker_environment(hosts, len(logs), workers_per_host),
+            **hosts.rendezvous_env_vars,
+            "WORLD_SIZE": str(len(logs)),
+            "LOCAL_WORLD_SIZE": str(workers_per_host),
+            "OMP_NUM_THREADS": "1",
+            "TOKENIZERS_PARALLELISM": "false",
+            # A namespace has no name service, of which torch would warn at every connection.
+            "TORCH_CPP_LOG_LEVEL": os.environ.get("TORCH_CPP_LOG_LEVEL", "ERROR"),
+            # The workers import the package that started them, wherever they are.
+            "PYTHONPATH": os.pathsep.join(filter(None, (package, os.environ.get("PYTHONPATH", "")))),
             **(extra or {}),
         }
         commands = []
@@ -252,22 +261,6 @@ def exit_if_signalled() -> None:
     """Raise the ``SystemExit`` of :func:`exit_on_signals` again, since Python swallows one during a fork."""
     if _received_signals:
         raise SystemExit(128 + _received_signals[0])
-
-
-def _make_common_worker_environment(hosts: Hosts, workers: int, workers_per_host: int) -> dict[str, str]:
-    """Return the environment variables that are the same for all workers."""
-    package = str(Path(__file__).resolve().parents[3])
-    return {
-        **hosts.rendezvous_env_vars,
-        "WORLD_SIZE": str(workers),
-        "LOCAL_WORLD_SIZE": str(workers_per_host),
-        "OMP_NUM_THREADS": "1",
-        "TOKENIZERS_PARALLELISM": "false",
-        # A namespace has no name service, of which torch would warn at every connection.
-        "TORCH_CPP_LOG_LEVEL": os.environ.get("TORCH_CPP_LOG_LEVEL", "ERROR"),
-        # The workers import the package that started them, wherever they are.
-        "PYTHONPATH": os.pathsep.join(filter(None, (package, os.environ.get("PYTHONPATH", "")))),
-    }
 
 
 def _make_kill_on_parent_exit_hook() -> Callable[[], None] | None:

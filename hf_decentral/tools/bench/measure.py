@@ -7,7 +7,7 @@ import gc
 import os
 import re
 import socket
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -22,7 +22,7 @@ from tqdm import tqdm
 from hf_decentral.errors import LaunchError
 from hf_decentral.sync.allreduce.hooks import QuantizedAllReduce
 from hf_decentral.sync.gossip import Gossip
-from hf_decentral.tools.bench.allocator import keep_freed_memory, return_freed_memory
+from hf_decentral.tools.bench.allocator import keep_freed_memory, release_freed_memory
 from hf_decentral.tools.bench.models import (
     MEMORY_FACTOR,
     BenchmarkTrainingRun,
@@ -56,10 +56,10 @@ def count_socket_sent_bytes(with_retransmissions: bool = True) -> int:
     return total
 
 
-def make_sent_bytes_counter(
-    rate_limited: bool, local_rank: int, backend: str
-) -> Callable[[Gossip | QuantizedAllReduce | None], float | None]:
-    """Return a function that counts the bytes this worker has sent, from the best available source.
+def count_sent_bytes(
+    rate_limited: bool, local_rank: int, backend: str, handle: Gossip | QuantizedAllReduce | None
+) -> float | None:
+    """Return the bytes that this worker has sent, from the best available source.
 
     On an emulated host with a rate limit, local rank 0 reports the whole host's bytes from ``tc``, and the
     others report 0. With gloo on Linux, the TCP sockets' counters are read.
@@ -68,10 +68,10 @@ def make_sent_bytes_counter(
     training methods.
     """
     if rate_limited:
-        return lambda handle: float(read_host_sent_bytes()) if local_rank == 0 else 0.0
+        return float(read_host_sent_bytes()) if local_rank == 0 else 0.0
     if backend == "gloo" and hasattr(socket, "TCP_INFO"):
-        return lambda handle: float(count_socket_sent_bytes())
-    return lambda handle: None if handle is None else handle.sent_bytes
+        return float(count_socket_sent_bytes())
+    return None if handle is None else handle.sent_bytes
 
 
 def _trim_heap() -> None:
@@ -119,20 +119,6 @@ class PeakMemoryTracker:
         return used
 
 
-@contextmanager
-def release_freed_memory() -> Iterator[None]:
-    """Make glibc return freed memory to the system inside a ``with`` block, for accurate memory measurements.
-
-    glibc normally caches freed memory, so parameters that were moved to a new buffer would count twice. After
-    the block, caching is set to its maximum, so that timed steps are not slowed down.
-    """
-    return_freed_memory()
-    try:
-        yield
-    finally:
-        keep_freed_memory()
-
-
 class MeanStepMeasurement(NamedTuple):
     """One worker's mean step time, bytes sent and waiting time over a block of consecutive steps."""
 
@@ -157,9 +143,6 @@ class BenchmarkRunner:
         self.settings = settings
         self.world = world
         self.left_out: dict[str, str] = {}
-        self._sent = make_sent_bytes_counter(
-            world.shaped, world.worker % world.workers_per_host, dist.get_backend()
-        )
         self._trainees: dict[str, BenchmarkTrainingRun] = {}
         hosts = world.workers // world.workers_per_host
         named = parse_variants(settings.variant_names, hosts, world.workers_per_host)
@@ -297,7 +280,8 @@ class BenchmarkRunner:
         """Wait until all workers' transfers finish, and return the bytes this worker has sent. Collective."""
         run.loop.finish_transfers()
         self.world.barrier()
-        return self._sent(run.loop.handle)
+        local_rank = self.world.worker % self.world.workers_per_host
+        return count_sent_bytes(self.world.shaped, local_rank, dist.get_backend(), run.loop.handle)
 
     def _all_models_fit_in_memory(self) -> bool:
         """Return whether one model per benchmarked method fits into half of the free memory. Collective."""

@@ -4,12 +4,8 @@ import socket
 
 import torch
 
-from hf_decentral.tools.bench.measure import (
-    PeakMemoryTracker,
-    count_socket_sent_bytes,
-    make_sent_bytes_counter,
-    release_freed_memory,
-)
+from hf_decentral.tools.bench.allocator import release_freed_memory
+from hf_decentral.tools.bench.measure import PeakMemoryTracker, count_sent_bytes, count_socket_sent_bytes
 
 CPU = torch.device("cpu")
 MIB = 1 << 20
@@ -31,11 +27,11 @@ def test_socket_bytes_are_counted():
 
 
 def test_only_one_worker_of_a_shaped_host_counts_for_it():
-    assert make_sent_bytes_counter(True, 1, "gloo")(None) == 0.0
+    assert count_sent_bytes(True, 1, "gloo", None) == 0.0
 
 
 def test_nobody_counts_for_others_where_there_are_no_sockets():
-    assert make_sent_bytes_counter(False, 0, "nccl")(None) is None
+    assert count_sent_bytes(False, 0, "nccl", None) is None
 
 
 def test_the_peak_is_seen_though_it_has_passed():
