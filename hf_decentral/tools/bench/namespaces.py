@@ -129,16 +129,9 @@ class NamespaceHosts:
         """Remove all namespaces and devices. A second Ctrl-C cannot interrupt this."""
         with _defer_signals():
             self._delay_lines.close()
-            _remove_namespaces_and_devices(
-                [
-                    name
-                    for name in _list_namespaces_and_devices()
-                    if name.startswith((f"{self._name}b", f"{self._name}n"))
-                ]
-            )
-            _remove_namespaces_and_devices(
-                [name for name in _list_namespaces_and_devices() if name.startswith(f"{self._name}p")]
-            )
+            prefixes = (f"{self._name}n", f"{self._name}b", f"{self._name}p")
+            names = [name for name in _list_namespaces_and_devices() if name.startswith(prefixes)]
+            _remove_namespaces_and_devices(names)
 
     def _check_requirements_and_set_up(self) -> None:
         check_namespace_requirements()
