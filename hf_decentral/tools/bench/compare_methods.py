@@ -9,6 +9,7 @@ from hf_decentral.errors import SettingsError, unknown_name_error
 from hf_decentral.job.config.settings import import_algorithms_module
 from hf_decentral.sync.codecs.gradients import formats
 from hf_decentral.utils.files import make_console
+from hf_decentral.utils.names import split_outside_parentheses
 
 STOCK = "stock"
 ONE_MACHINE = "one_machine"
@@ -55,7 +56,7 @@ def parse_methods(names: str) -> list[ComparedMethod]:
     Raises:
         SettingsError: an unknown name.
     """
-    given = [name.strip().lower() for name in re.split(r",(?![^(]*\))", names) if name.strip()]
+    given = split_outside_parentheses(names.lower())
     if not given:
         raise SettingsError(
             f"--methods {names!r} names no method",

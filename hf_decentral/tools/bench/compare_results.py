@@ -11,6 +11,7 @@ from statistics import fmean, stdev
 from typing import Any
 
 from hf_decentral.tools.bench.compare_methods import ONE_MACHINE, STOCK, ComparedMethod
+from hf_decentral.utils import pictures
 from hf_decentral.utils.log import format_duration, format_seconds, format_with_unit
 
 FEWEST_JUDGED_STEPS = 50
@@ -111,16 +112,8 @@ class Comparison:
         """Return the table, followed by a line for each method that failed or was cut short."""
         has_gpus = any(row.gpu_bytes for row in self._finished)
         is_whole = all(row.total_steps for row in self._finished)
-        lines = [
-            [
-                "method",
-                "step",
-                f"loss at {self.steps}",
-                "sent",
-                "GPU memory",
-                "whole job" if is_whole else "1,000 steps",
-            ]
-        ]
+        length = "whole job" if is_whole else "1,000 steps"
+        lines = [["method", "step", f"loss at {self.steps}", "sent", "GPU memory", length]]
         notes = []
         for row in self.rows:
             if row.problem:
@@ -246,9 +239,7 @@ class Comparison:
 
     def plot(self, path: Path) -> None:
         """Draw the smoothed training loss over steps and over time."""
-        from matplotlib.figure import Figure
-
-        figure = Figure(figsize=(11, 4.2), layout="constrained")
+        figure = pictures.create_figure(11, 4.2)
         over_steps, over_time = figure.subplots(1, 2, sharey=True)
         window = max(1, self.steps // 20)
         for row in self._finished:
@@ -261,7 +252,7 @@ class Comparison:
         over_time.set(xlabel="seconds since the first step")
         if self.steps:
             over_steps.legend()
-        figure.savefig(path, dpi=120)
+        pictures.save_figure(figure, path)
 
 
 def _choose_fastest(rows: Sequence[Row]) -> Row:
