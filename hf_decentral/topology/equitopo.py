@@ -42,23 +42,18 @@ def _build_equistatic(
 ) -> Topology:
     if workers == 1:
         return Topology.from_rounds(name, [Round.identity(1)])
+    default = max(1, ceil(log(workers)))
     if num_offsets > workers - 1:
-        advice = f"leave it out for {_default_num_neighbour_offsets(workers)}"
+        advice = f"leave it out for {default}"
         raise out_of_range_error(
             "graphs", num_offsets, f"at most {workers - 1}, one less than workers", advice
         )
-    shifts = _choose_neighbour_offsets(
-        name, workers, seed, num_offsets or _default_num_neighbour_offsets(workers), directions
-    )
+    shifts = _choose_neighbour_offsets(name, workers, seed, num_offsets or default, directions)
     shift_counts = Counter(sign * u % workers for u in shifts for sign in directions)
     # Integers are divided only once, so that the mean of all graphs is 1 / n to the last bit.
     total = workers * len(shifts) * len(directions)
     weights = {-u: times * (workers - 1) / total for u, times in shift_counts.items()}
     return Topology.from_rounds(name, [build_circulant_round({0: 1 / workers, **weights}, workers)])
-
-
-def _default_num_neighbour_offsets(workers: int) -> int:
-    return max(1, ceil(log(workers)))
 
 
 @lru_cache(maxsize=256)

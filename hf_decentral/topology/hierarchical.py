@@ -98,17 +98,13 @@ def aer(workers: int, hosts: Hosts = None) -> Topology:
             _build_cross_host_round(edges, members, workers) for edges in list_base2_edges(range(count))
         ]
     else:
-        rounds = [
-            Round.from_averaging_groups(groups, workers) for groups in _list_worker_groups_per_round(members)
-        ]
+        rounds = _build_alternating_rounds(members, workers)
     return Topology.from_rounds("aer", rounds)
 
 
-def _list_worker_groups_per_round(host_groups: list[Group]) -> list[list[Group]]:
-    """Return, for each round of the alternating exponential ring, the groups of workers that average: those
-    of one host or of a pair of hosts.
-    """
-    rounds: list[list[Group]] = []
+def _build_alternating_rounds(host_groups: list[Group], workers: int) -> list[Round]:
+    """Return the rounds of the alternating exponential ring, in which hosts or pairs of hosts average."""
+    rounds = []
     number = 0  # the count of pairs continues across distances
     for bit in range((len(host_groups) - 1).bit_length()):
         pairs = _pair_hosts_at_distance(1 << bit, len(host_groups))
@@ -120,7 +116,7 @@ def _list_worker_groups_per_round(host_groups: list[Group]) -> list[list[Group]]
             first += alone if number % 2 == 0 else union
             second += union if number % 2 == 0 else alone
             number += 1
-        rounds += [first, second]
+        rounds += [Round.from_averaging_groups(groups, workers) for groups in (first, second)]
     return rounds
 
 

@@ -28,10 +28,16 @@ def count_model_copies_sent(
         return tuple(groups.get(i, 1) - 1.0 for i in range(round.workers))
     if compressed:
         return tuple(float(len(round.get_out_neighbours(i))) for i in range(round.workers))
-    return tuple(
-        _count_copies_sent_by_worker(round, i, groups.get(i, 0), (shards or {}).get(i))
-        for i in range(round.workers)
-    )
+    copies = []
+    for i in range(round.workers):
+        if shards and i in shards:
+            size = len(shards[i].inside)
+            copies.append((2 * (size - 1) + (1 if shards[i].across else 0)) / size)
+        elif groups.get(i, 0) > 2:
+            copies.append(2 * (groups[i] - 1) / groups[i])
+        else:
+            copies.append(float(len(round.get_out_neighbours(i))))
+    return tuple(copies)
 
 
 def count_mean_model_copies_sent(
@@ -44,15 +50,4 @@ def count_mean_model_copies_sent(
     return fmean(
         fmean(count_model_copies_sent(round, compressed, shards.get(round.fingerprint) if shards else None))
         for round in rounds
-    )
-
-
-def _count_copies_sent_by_worker(
-    round: Round, worker: int, group_size: int, shards: ShardAssignment | None
-) -> float:
-    if shards is not None:
-        size = len(shards.inside)
-        return (2 * (size - 1) + (1 if shards.across else 0)) / size
-    return (
-        2 * (group_size - 1) / group_size if group_size > 2 else float(len(round.get_out_neighbours(worker)))
     )
