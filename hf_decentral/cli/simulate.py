@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import asdict, dataclass
-from typing import Any
 
 from hf_decentral.cli.app import errors
 from hf_decentral.errors import LaunchError
@@ -45,44 +44,38 @@ class SimulateCommand(SweepSettings):
         self.check()
         if self.json is not None:
             files.check_writable(self.json)
+        from hf_decentral.tools.simulator import plots, tables
         from hf_decentral.tools.simulator.sweep import SweepRunStore, run_sweep
 
         store = SweepRunStore(self.output_dir)
         for warning in self.list_ignored_flag_warnings():
-            errors.print(warning, markup=False, soft_wrap=True)
+            errors.print(warning, soft_wrap=True)
         try:
             runs, refused = run_sweep(self, store)
         except KeyboardInterrupt:
             stopped = f"interrupted; finished runs are in {self.output_dir}; continue with --resume"
-            errors.print(stopped, markup=False, soft_wrap=True)
+            errors.print(stopped, soft_wrap=True)
             raise
         if self.json is not None:
             settings = {k: v for k, v in asdict(self).items() if k not in ("output_dir", "json", "resume")}
             files.write_json(
                 self.json, files.to_jsonable({"runs": runs, "refused": refused, "settings": settings})
             )
-        self._print_results(runs, refused)
-        if not runs:
-            raise LaunchError(
-                f"no combination could run; {len(refused)} were refused",
-                "expected at least one that can run; the table above gives the reason for each",
-                "change the workers, the topology or the averaging method accordingly",
-            )
-
-    def _print_results(self, runs: list[dict[str, Any]], failed_runs: list[dict[str, Any]]) -> None:
-        from hf_decentral.tools.simulator import plots, tables
-
         console = files.make_console()
         seeds = self.seed_list
         if runs:
             over = (
                 f"mean of {len(seeds)} seeds ± standard deviation" if len(seeds) > 1 else f"seed {seeds[0]}"
             )
-            console.print(
-                tables.build_results_table(runs, f"{self.title}, {self.steps:,} steps, {over}", len(seeds))
+            title = f"{self.title}, {self.steps:,} steps, {over}"
+            console.print(tables.build_results_table(runs, title, len(seeds)))
+        if refused:
+            console.print(tables.build_failures_table(refused))
+        if not runs:
+            raise LaunchError(
+                f"no combination could run; {len(refused)} were refused",
+                "expected at least one that can run; the table above gives the reason for each",
+                "change the workers, the topology or the averaging method accordingly",
             )
-        if failed_runs:
-            console.print(tables.build_failures_table(failed_runs))
-        if runs:
-            paths = plots.plot_runs(runs, self.output_dir, self.title, len(seeds))
-            console.print(f"plots: {', '.join(map(str, paths))}", markup=False, soft_wrap=True)
+        paths = plots.plot_runs(runs, self.output_dir, self.title, len(seeds))
+        console.print(f"plots: {', '.join(map(str, paths))}", soft_wrap=True)
