@@ -21,7 +21,6 @@ from hf_decentral.tools.experiments.user_script import check_script_file, descri
 from hf_decentral.tools.text.hub import get_hub_id
 from hf_decentral.utils.files import read_config_dict
 
-EVALUATIONS = 10  # a run with --steps validates this many times
 GPT2_BATCH_SIZE = 8  # the default of pretrain_gpt2.py
 DATA_FLAGS = ("dataset", "dataset_name", "train_file")
 _FALSE_WORDS = ("false", "f", "no", "n", "0", "none")
@@ -365,31 +364,6 @@ def is_flag_on(values: Flags, name: str) -> bool:
 def uses_accumadam(flags: Flags) -> bool:
     """Return whether a gossip run with these flags trains with AccumAdam, which is its default."""
     return catalog.get_optimizer_family(str(flags.get("optim", "accumadam"))) == "accumadam"
-
-
-def build_steps_flags(task: str, steps: int | None) -> dict[str, Any]:
-    """Return the training script's flags for a run of ``steps`` steps that validates often enough to draw a
-    loss curve.
-    """
-    if steps is None:
-        return {}
-    return {"max_steps": steps, catalog.TASKS[task].eval_flag: max(1, steps // EVALUATIONS)}
-
-
-def build_data_flags(task: str, data: str | None) -> dict[str, Any]:
-    """Return the training script's flags that select ``data``: a file, a folder, or a Hub dataset as
-    ``NAME[:CONFIG]``.
-    """
-    if data is None:
-        return {}
-    if task == "gpt2":
-        return {"dataset": data}
-    if Path(data).is_file():
-        return {"train_file": data}
-    name, colon, config = data.partition(":")
-    if colon and not Path(data).exists():
-        return {"dataset_name": name, "dataset_config_name": config}
-    return {"dataset_name": data}
 
 
 def parse_flags(arguments: Sequence[str]) -> dict[str, Any]:

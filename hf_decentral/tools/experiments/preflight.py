@@ -115,7 +115,14 @@ def find_flag_problem(path: Path, runs: Sequence[RunCheck]) -> str | None:
     try:
         script = _import_script(path)
         for run in runs:
-            problem = _find_flag_error(script, run)
+            problem = ""
+            with redirect_stderr(io.StringIO()) as output:
+                try:
+                    _check_run_flags(script, run, is_dry_run=True)
+                except DecentralizedError as error:
+                    problem = " ".join(str(error).split())
+                except SystemExit:  # argparse has printed the usage, and then the cause
+                    problem = output.getvalue().rpartition("error: ")[2].strip()
             if problem:
                 return f"The run {run.name!r} would fail: {problem}"
         return None
@@ -123,18 +130,6 @@ def find_flag_problem(path: Path, runs: Sequence[RunCheck]) -> str | None:
         os.environ.update(removed_variables)
         sys.path[:] = search_path
         sys.argv = command_line
-
-
-def _find_flag_error(script: ModuleType, run: RunCheck) -> str:
-    """Return the script's error about a run's flags on one line, or an empty string."""
-    with redirect_stderr(io.StringIO()) as output:
-        try:
-            _check_run_flags(script, run, is_dry_run=True)
-        except DecentralizedError as error:
-            return " ".join(str(error).split())
-        except SystemExit:  # argparse has printed the usage, and then the cause
-            return output.getvalue().rpartition("error: ")[2].strip()
-    return ""
 
 
 def main(path: Path, runs: Sequence[RunCheck]) -> None:

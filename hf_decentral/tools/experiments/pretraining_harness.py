@@ -100,8 +100,14 @@ class PretrainingHarness:
         if settings.one_core and should_use_cpu():
             script_process.run_on_one_core()
         self._plugin_settings = DecentralizedPlugin(**get_settings_from_flags(settings)).settings
-        if self._plugin_settings.lighthouse:
-            self._use_host_folder()
+        if self._plugin_settings.lighthouse:  # each host gets a folder, from which it resumes after a restart
+            if settings.max_seconds:
+                raise out_of_range_error(
+                    "--max_seconds", settings.max_seconds, "no time limit with a lighthouse", "leave it out"
+                )
+            settings.output_dir = get_host_output_folder(settings.output_dir, self._plugin_settings.slot)
+            settings.resume = False
+            settings.auto_resume = True
         trackers = None if settings.report_to == "none" else settings.report_to.split(",")
         timeout = timedelta(seconds=self._plugin_settings.comm_timeout)
         return {
@@ -110,17 +116,6 @@ class PretrainingHarness:
             "project_config": ProjectConfiguration(project_dir=settings.output_dir),
             "kwargs_handlers": [InitProcessGroupKwargs(timeout=timeout)],
         }
-
-    def _use_host_folder(self) -> None:
-        """Give this host of an elastic run a folder of its own, from which it resumes after a restart."""
-        settings = self._settings
-        if settings.max_seconds:
-            raise out_of_range_error(
-                "--max_seconds", settings.max_seconds, "no time limit with a lighthouse", "leave it out"
-            )
-        settings.output_dir = get_host_output_folder(settings.output_dir, self._plugin_settings.slot)
-        settings.resume = False
-        settings.auto_resume = True
 
     def choose_plugin_settings(self) -> dict[str, Any]:
         """Return the plugin's arguments: ``--topology`` and the like. Call it after ``Accelerator()``."""
@@ -149,7 +144,13 @@ class PretrainingHarness:
         check_model_fits(settings)
         highest_seed = SEED.highest - plugin.accelerator.num_processes + 1  # dropout's seed adds the rank
         check_intervals(settings, {Interval(0, highest_seed): "seed"})
-        self._split_global_batch()
+
+        self._num_readers = plugin.processes * (plugin.settings.slots or 1)  # on all hosts of an elastic run
+        self.mean_batch_size, micro_batches = split_batch(settings, self._num_readers)
+        settings.batch_size = math.ceil(self.mean_batch_size)
+        settings.gradient_accumulation_steps = micro_batches
+        plugin.accelerator.gradient_accumulation_steps = micro_batches
+
         if not settings.optim:
             settings.optim = plugin.default_optimizer if plugin.gossips else "adamw"
         settings.optim = settings.optim.lower()
@@ -163,14 +164,6 @@ class PretrainingHarness:
         self._folder = RunFolder(
             plugin, settings.output_dir, recorded, resume=settings.resume, fixed=_FIXED_ON_RESUME
         )
-
-    def _split_global_batch(self) -> None:
-        plugin = self._plugin
-        self._num_readers = plugin.processes * (plugin.settings.slots or 1)  # on all hosts of an elastic run
-        self.mean_batch_size, micro_batches = split_batch(self._settings, self._num_readers)
-        self._settings.batch_size = math.ceil(self.mean_batch_size)
-        self._settings.gradient_accumulation_steps = micro_batches
-        plugin.accelerator.gradient_accumulation_steps = micro_batches
 
     def allow_slow_hosts(self) -> AbstractContextManager[None]:
         """Return a context for loading data, at whose end the hosts wait for each other without a timeout.

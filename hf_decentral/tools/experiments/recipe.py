@@ -175,21 +175,18 @@ def _read_args_file() -> list[str]:
 
 def _choose_recipe_section(settings_class: type, parsed_flags: Any) -> str:
     """Return the name of the recipe's section for the run's method; empty if the method has none."""
-    if _uses_allreduce(settings_class, parsed_flags):
-        return ALLREDUCE
-    optim = getattr(parsed_flags, "optim", None)
-    optim_name = str(getattr(optim, "value", optim)).lower()  # a Trainer's optim is an enum member
-    return _DADAM_SECTION if get_optimizer_family(optim_name) == "adam" else ""
-
-
-def _uses_allreduce(settings_class: type, parsed_flags: Any) -> bool:
-    """Return whether flags, recipe, environment and launch file together select All-Reduce."""
     # TrainingArguments, which have this method, choose their default topology by the optimizer.
     if hasattr(settings_class, "set_optimizer"):
         from hf_decentral.trainer.arguments import resolve_training_settings  # loads the Trainer
 
-        return resolve_training_settings(parsed_flags).topology == ALLREDUCE
-    return resolve_settings(get_settings_from_flags(parsed_flags)).topology == ALLREDUCE
+        resolved = resolve_training_settings(parsed_flags)
+    else:
+        resolved = resolve_settings(get_settings_from_flags(parsed_flags))
+    if resolved.topology == ALLREDUCE:  # by flags, recipe, environment or launch file
+        return ALLREDUCE
+    optim = getattr(parsed_flags, "optim", None)
+    optim_name = str(getattr(optim, "value", optim)).lower()  # a Trainer's optim is an enum member
+    return _DADAM_SECTION if get_optimizer_family(optim_name) == "adam" else ""
 
 
 def _read_recipe(path: Path, flags: Mapping[str, _FlagDefinition]) -> tuple[dict[str, Any], dict[str, Any]]:

@@ -20,14 +20,9 @@ from hf_decentral.job.config.flag_values import (
 from hf_decentral.job.config.options import option
 from hf_decentral.job.config.settings import import_algorithms_module
 from hf_decentral.tools.experiments import catalog
-from hf_decentral.tools.experiments.experiment import (
-    Experiment,
-    build_data_flags,
-    build_steps_flags,
-    choose_size_preset,
-    parse_flags,
-)
+from hf_decentral.tools.experiments.experiment import Experiment, choose_size_preset, parse_flags
 
+_EVALUATIONS = 10  # a run with --steps validates this many times, which is enough to draw a loss curve
 VARIANTS_HELP = (
     "Comma-separated variants, the baseline first: TOPOLOGY or TOPOLOGY+AVERAGING, such as aer+int8; "
     f"an algorithm, such as diloco; or {', '.join(catalog.VARIANTS)}."
@@ -139,7 +134,11 @@ class ReproduceSettings:
         check_known_name("size", self.size, sizes)
 
     def _collect_shared_flags(self) -> dict[str, Any]:
-        flags = build_steps_flags(self.task, self.steps) | build_data_flags(self.task, self.data)
+        flags: dict[str, Any] = {}
+        if self.steps is not None:
+            flags["max_steps"] = self.steps
+            flags[catalog.TASKS[self.task].eval_flag] = max(1, self.steps // _EVALUATIONS)
+        flags |= _build_data_flags(self.task, self.data)
         if self.model is not None:
             if self.task != "translation":
                 advice = "set the shape of GPT-2 instead: -- --n_layer 6 --n_embd 384"
@@ -178,3 +177,19 @@ def _check_variant_name(name: str, workers: int) -> None:
     elif not re.search(r"\b(allreduce|auto)\b", variant.topology):  # only the plugin knows these
         topology.build(variant.topology, workers)
         check_averaging_spelling(variant.averaging)
+
+
+def _build_data_flags(task: str, data: str | None) -> dict[str, Any]:
+    """Return the training script's flags that select ``data``: a file, a folder, or a Hub dataset as
+    ``NAME[:CONFIG]``.
+    """
+    if data is None:
+        return {}
+    if task == "gpt2":
+        return {"dataset": data}
+    if Path(data).is_file():
+        return {"train_file": data}
+    name, colon, config = data.partition(":")
+    if colon and not Path(data).exists():
+        return {"dataset_name": name, "dataset_config_name": config}
+    return {"dataset_name": data}

@@ -136,21 +136,20 @@ class ExperimentRunner:
                 pass
         self._warn_if_wordnet_missing(pending)
         self._run_preflight(pending)
-        self._download_for_jobs(pending)
-        for line in submission.submit(names):
-            self._print(line)
-        self._print(f"The last one writes the report. Logs: {self.experiment.output_dir}/slurm-*.out")
 
-    def _download_for_jobs(self, pending_runs: Sequence[RunFolderState]) -> None:
-        """Download the runs' data on the login node, since the compute nodes may have no internet access."""
-        self._pin_datasets(pending_runs)
-        downloading = list(filter(_may_download_from_hub, pending_runs))
+        # The login node downloads the data, since the compute nodes may have no internet access.
+        self._pin_datasets(pending)
+        downloading = list(filter(_may_download_from_hub, pending))
         try:
             self._run_preflight(downloading, downloading, only_downloads=True)
         except LaunchError as error:  # on some clusters only the compute nodes can reach the Hub
             # The error's last two lines advise repeating the command, which is not needed here.
             cause = "\n".join(str(error).splitlines()[:-2])
             self._print(f"# The download failed here, so the data's job tries it again. {cause}")
+
+        for line in submission.submit(names):
+            self._print(line)
+        self._print(f"The last one writes the report. Logs: {self.experiment.output_dir}/slurm-*.out")
 
     def dry_run(self) -> None:
         """Print the unfinished runs' commands, cost and gain, and what would stop them; write nothing."""
@@ -165,19 +164,18 @@ class ExperimentRunner:
             if self.experiment.hosts > 1:
                 self._print(self._build_cluster_script(pending))
             else:
-                self._print_local_commands(pending, launcher)
+                if launcher.emulated is not None:
+                    self._print(
+                        "# Each command is started once per emulated host, with torchrun's variables."
+                    )
+                for state in pending:
+                    adapted = launcher.adapt_to_variant(state.job.variant)
+                    self._print(shlex.join(adapted.build_command(self._build_script_command(state))))
         on_cpus = self.experiment.hosts == 1 and not launcher.gpus
         problems = self._print_estimates(pending, on_cpus)
         if not on_cpus:
             problems += list_gpu_problems(self.experiment, pending)
         self._print_obstacles(pending, problems)
-
-    def _print_local_commands(self, pending_runs: Sequence[RunFolderState], launcher: LocalLauncher) -> None:
-        if launcher.emulated is not None:
-            self._print("# Each command is started once per emulated host, with torchrun's variables.")
-        for state in pending_runs:
-            adapted = launcher.adapt_to_variant(state.job.variant)
-            self._print(shlex.join(adapted.build_command(self._build_script_command(state))))
 
     def _print_obstacles(self, pending_runs: Sequence[RunFolderState], problems: Sequence[str]) -> None:
         """End a dry run with all that would stop the runs, including the ``problems`` found so far."""
@@ -203,7 +201,10 @@ class ExperimentRunner:
         experiment = self.experiment
         notes = list_estimates(experiment, pending_runs, on_cpus)
         self._print_notes(note for note in notes if not note.startswith(NO_SPACE))
-        self._print_notes(self._describe_dataset_pinning(pending_runs))
+        for name in self._list_unpinned_datasets(pending_runs):
+            self._print(
+                f"# All runs will read one commit of {name}: the latest at their start, or at --prepare-only."
+            )
         limit = link_limit.describe_limit(experiment.link) if experiment.hosts > 1 else []
         self._print_notes(limit[:1])  # what it does; any further note is a problem
         return [
@@ -222,12 +223,6 @@ class ExperimentRunner:
         datasets = [experiment.get_dataset_to_pin(job) for job in jobs]
         names = list(dict.fromkeys(name for name in datasets if name))
         return [] if experiment.begun_runs else names
-
-    def _describe_dataset_pinning(self, pending_runs: Sequence[RunFolderState]) -> list[str]:
-        return [
-            f"All runs will read one commit of {name}: the latest at their start, or at --prepare-only."
-            for name in self._list_unpinned_datasets(pending_runs)
-        ]
 
     def _pin_datasets(self, pending_runs: Sequence[RunFolderState]) -> None:
         """Fix the commit of each Hub dataset, so that all runs read the same data."""
@@ -277,9 +272,7 @@ class ExperimentRunner:
 
     def _warn_if_wordnet_missing(self, pending_runs: Sequence[RunFolderState]) -> None:
         if self._needs_wordnet(pending_runs):
-            warning = get_meteor_unavailable_warning(pending_runs[0].settings.get("wordnet"))
-            if warning:
-                self._print(f"# {warning}")
+            self._print_notes([get_meteor_unavailable_warning(pending_runs[0].settings.get("wordnet"))])
 
     @property
     def _runs_only_measure_speed(self) -> bool:

@@ -200,8 +200,8 @@ def build_transformer(
 
     if size not in SIZES:
         raise unknown_name_error("transformer size", size, SIZES)
-    row = SIZES[size]
-    rate = row.dropout if dropout is None else dropout
+    dimensions = SIZES[size]
+    rate = dimensions.dropout if dropout is None else dropout
     inner = rate if inner_dropout is None else inner_dropout
     for name, value in (("dropout", rate), ("inner_dropout", inner)):
         if not 0 <= value < 1:
@@ -210,9 +210,42 @@ def build_transformer(
         raise out_of_range_error(
             "max_positions", max_positions, "at least 2", "512 is enough for most sentences"
         )
-    model: Any = transformers.MarianMTModel(_build_marian_config(row, rate, inner, max_positions, tokenizer))
+
+    bos = tokenizer.bos_token_id
+    special_ids = {
+        "pad_token_id": tokenizer.pad_token_id,
+        "eos_token_id": tokenizer.eos_token_id,
+        "bos_token_id": bos,
+        "decoder_start_token_id": tokenizer.pad_token_id if bos is None else bos,
+        "forced_eos_token_id": tokenizer.eos_token_id,
+    }
+    new_config: Any = transformers.MarianConfig
+    config = new_config(
+        vocab_size=len(tokenizer),
+        d_model=dimensions.width,
+        encoder_layers=dimensions.layers,
+        decoder_layers=dimensions.layers,
+        encoder_attention_heads=dimensions.heads,
+        decoder_attention_heads=dimensions.heads,
+        encoder_ffn_dim=dimensions.feed_forward,
+        decoder_ffn_dim=dimensions.feed_forward,
+        dropout=rate,
+        attention_dropout=inner,
+        activation_dropout=inner,
+        activation_function="relu",
+        max_position_embeddings=max_positions,
+        scale_embedding=True,
+        # With tiny on 20,000 pairs for 600 steps, this gave a training loss of 4.97, against 5.45 for Glorot
+        # initialization with embeddings of variance 1 / width.
+        init_std=0.02,
+        share_encoder_decoder_embeddings=True,
+        tie_word_embeddings=True,
+        static_position_embeddings=True,
+        **special_ids,
+    )
+    model: Any = transformers.MarianMTModel(config)
     new_generation: Any = transformers.GenerationConfig
-    model.generation_config = new_generation(max_length=max_positions, **_get_special_token_ids(tokenizer))
+    model.generation_config = new_generation(max_length=max_positions, **special_ids)
     return model
 
 
@@ -225,54 +258,6 @@ def read_attention_ffn_dropout(checkpoint: Path) -> float | None:
         return float(config.get("attention_dropout", 0.0))
     except (OSError, ValueError, TypeError, AttributeError):
         return None  # resuming reports a missing or damaged checkpoint
-
-
-def _get_special_token_ids(tokenizer: Any) -> dict[str, int]:
-    bos = tokenizer.bos_token_id
-    pad = tokenizer.pad_token_id
-    eos = tokenizer.eos_token_id
-    return {
-        "pad_token_id": pad,
-        "eos_token_id": eos,
-        "bos_token_id": bos,
-        "decoder_start_token_id": pad if bos is None else bos,
-        "forced_eos_token_id": eos,
-    }
-
-
-def _build_marian_config(
-    dimensions: TransformerDimensions,
-    dropout: float,
-    inner_dropout: float,
-    max_positions: int,
-    tokenizer: Any,
-) -> Any:
-    import transformers
-
-    new: Any = transformers.MarianConfig
-    return new(
-        vocab_size=len(tokenizer),
-        d_model=dimensions.width,
-        encoder_layers=dimensions.layers,
-        decoder_layers=dimensions.layers,
-        encoder_attention_heads=dimensions.heads,
-        decoder_attention_heads=dimensions.heads,
-        encoder_ffn_dim=dimensions.feed_forward,
-        decoder_ffn_dim=dimensions.feed_forward,
-        dropout=dropout,
-        attention_dropout=inner_dropout,
-        activation_dropout=inner_dropout,
-        activation_function="relu",
-        max_position_embeddings=max_positions,
-        scale_embedding=True,
-        # With tiny on 20,000 pairs for 600 steps, this gave a training loss of 4.97, against 5.45 for Glorot
-        # initialization with embeddings of variance 1 / width.
-        init_std=0.02,
-        share_encoder_decoder_embeddings=True,
-        tie_word_embeddings=True,
-        static_position_embeddings=True,
-        **_get_special_token_ids(tokenizer),
-    )
 
 
 def average_checkpoints(folders: Sequence[str | Path]) -> dict[str, torch.Tensor]:
