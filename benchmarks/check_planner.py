@@ -361,7 +361,7 @@ def check_auto(arguments: Arguments, numbers: Sequence[int]) -> None:
     Console(width=124).print(table)
     print(f"plain and bf16 are left out where one exchange takes more than {_HOPELESS_STEPS} steps")
     if gaps:
-        print(f"auto's time to the loss: at most {max(gaps):+.1%} from the best; aim: 10%")
+        print(f"auto's time to the loss: at most {max(gaps):+.1%} from the best")
 
 
 def main() -> None:

@@ -28,8 +28,7 @@ from hf_decentral.sync.codecs.gradients.formats import FORMATS, PLAIN
 
 FIRST_STEPS = 5
 FIRST_FORMATS = PLAIN, "int4", "subbit"
-WORST_AIM = 1.25
-MEDIAN_AIM = 1.03
+LISTED_RATIO = 1.25  # jobs in which auto is further behind are printed
 
 
 class Workload(NamedTuple):
@@ -149,7 +148,7 @@ def compare(cell: Cell) -> Outcome:
 
 
 def main() -> None:
-    """Print the ratios by ``auto``'s choice, and the jobs that miss the aim."""
+    """Print the ratios by ``auto``'s choice, and the jobs in which it is furthest behind."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--sample", type=int, help="compare only this many jobs, drawn with a fixed seed")
     parser.add_argument("--json", type=Path, help="write each job's outcome to this file")
@@ -165,14 +164,13 @@ def main() -> None:
     for outcome in outcomes:
         family = "stream" if outcome.automatic.startswith("stream") else outcome.automatic
         groups.setdefault(family, []).append(outcome)
-    print(f"{'auto takes':12} {'jobs':>5} {'median':>7} {'worst':>6} {f'above {WORST_AIM}':>11}")
+    print(f"{'auto takes':12} {'jobs':>5} {'median':>7} {'worst':>6} {f'above {LISTED_RATIO}':>11}")
     for name, group in groups.items():
         ratios = [outcome.ratio for outcome in group]
-        missed = sum(ratio > WORST_AIM for ratio in ratios)
+        missed = sum(ratio > LISTED_RATIO for ratio in ratios)
         print(f"{name:12} {len(ratios):5} {median(ratios):7.3f} {max(ratios):6.3f} {missed:11}")
-    print(f"The aims are {MEDIAN_AIM} in the median, and {WORST_AIM} at worst.")
     for outcome in sorted(outcomes, key=lambda outcome: -outcome.ratio):
-        if outcome.ratio > WORST_AIM:
+        if outcome.ratio > LISTED_RATIO:
             print(
                 f"{outcome.ratio:.3f} ({outcome.ratio_after_start:.3f} without the first steps): "
                 f"{outcome.job}: {outcome.automatic} against {outcome.best}"
