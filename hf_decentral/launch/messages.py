@@ -106,7 +106,14 @@ class ConnectionTestResult:
 
 
 @dataclass(frozen=True)
-class RunAnnouncement:
+class Message:
+    """An entry of the launchers' log. ``sender`` is the id of the machine that has posted it."""
+
+    sender: str
+
+
+@dataclass(frozen=True)
+class RunAnnouncement(Message):
     """The first machine's announcement of the run: its size, mode and settings.
 
     Attributes:
@@ -118,7 +125,6 @@ class RunAnnouncement:
         random_seed: see ``workers/random_seed.py``.
     """
 
-    sender: str
     machines: int
     elastic: bool
     settings: dict[str, str]
@@ -133,62 +139,56 @@ class RunAnnouncement:
 
 
 @dataclass(frozen=True)
-class JoinRequest:
+class JoinRequest(Message):
     """A machine's request to join the run. ``dialed`` is the first machine's address that it connected to."""
 
-    sender: str
     machine: MachineInfo
     dialed: str
 
 
 @dataclass(frozen=True)
-class RunFullNotice:
+class RunFullNotice(Message):
     """The message that rejects ``machine``'s join request: for a ``mismatch``, or since the run is full."""
 
-    sender: str
     machine: str
     mismatch: str = ""
 
 
 @dataclass(frozen=True)
-class ConnectionTestRequest:
+class ConnectionTestRequest(Message):
     """The first machine's request to test the connections to newly admitted machines.
 
     ``machines`` lists all machines of the run by rank, and ``new`` holds the ids of the new ones.
     """
 
-    sender: str
     id: str
     machines: list[MachineInfo]
     new: list[str]
 
 
 @dataclass(frozen=True)
-class ConnectionTestReport:
+class ConnectionTestReport(Message):
     """The message with the results of one machine's connection tests, by the id of the tested machine."""
 
-    sender: str
     check: str
     links: dict[str, ConnectionTestResult]
 
 
 @dataclass(frozen=True)
-class StopSignalNotice:
+class StopSignalNotice(Message):
     """The message that a launcher has received a stop signal.
 
     ``at_once`` is set after a second Ctrl-C: the workers are then killed without saving a checkpoint.
     """
 
-    sender: str
     signal: int
     at_once: bool
 
 
 @dataclass(frozen=True)
-class WorkerFailureNotice:
+class WorkerFailureNotice(Message):
     """The message that a worker has failed, with how it ended and its last output."""
 
-    sender: str
     ending: str
     output: str
     is_consequence: bool = False  # of another worker's failure
@@ -196,15 +196,14 @@ class WorkerFailureNotice:
 
 
 @dataclass(frozen=True)
-class WorkerSuccessNotice:
+class WorkerSuccessNotice(Message):
     """The message that one worker has exited with status 0, even if other workers are still running."""
 
-    sender: str
     ending: str
 
 
 @dataclass(frozen=True)
-class CheckpointNotice:
+class CheckpointNotice(Message):
     """The message that names a machine's latest checkpoint, or the problem that kept it from saving.
 
     Attributes:
@@ -212,7 +211,6 @@ class CheckpointNotice:
         token: identifies the save. Survivors with the same token hold the same weights.
     """
 
-    sender: str
     path: str
     step: int
     call: int
@@ -225,43 +223,25 @@ class CheckpointNotice:
 
 
 @dataclass(frozen=True)
-class MachineDoneNotice:
+class MachineDoneNotice(Message):
     """The message that all workers of a machine have ended without a failure."""
-
-    sender: str
 
 
 @dataclass(frozen=True)
-class MachineLeftNotice:
+class MachineLeftNotice(Message):
     """The message that a launcher is exiting, with the reason."""
 
-    sender: str
     reason: str
 
 
 @dataclass(frozen=True)
-class MachineLostNotice:
+class MachineLostNotice(Message):
     """The message that the first machine no longer receives heartbeats from ``machine``."""
 
-    sender: str
     machine: str
     reason: str
 
 
-Message = (
-    RunAnnouncement
-    | JoinRequest
-    | RunFullNotice
-    | ConnectionTestRequest
-    | ConnectionTestReport
-    | StopSignalNotice
-    | WorkerFailureNotice
-    | WorkerSuccessNotice
-    | CheckpointNotice
-    | MachineDoneNotice
-    | MachineLeftNotice
-    | MachineLostNotice
-)
 # The key under which each message is sent; launchers of other versions read it too.
 _KINDS: dict[str, type[Message]] = {
     "Offer": RunAnnouncement,
@@ -291,7 +271,6 @@ def decode(line: bytes) -> Message | None:
 
     try:
         ((name, content),) = json.loads(line).items()
-        message: Message = TypeAdapter(_KINDS[name]).validate_python(content)
+        return TypeAdapter(_KINDS[name]).validate_python(content)
     except (AttributeError, KeyError, RecursionError, TypeError, ValueError):
         return None
-    return message
