@@ -18,9 +18,9 @@ from hf_decentral.launch.addresses import (
     find_prefix_length,
     list_reachable_addresses,
 )
-from hf_decentral.launch.cluster import ssh_tasks
 from hf_decentral.launch.cluster.probe import ProbeServer, ProbeTarget, probe_links
 from hf_decentral.launch.options import LaunchOptions
+from hf_decentral.launch.remote.agent.protocol import ANSWER
 from hf_decentral.launch.ssh.target import SshTarget, end_client, read_marked_line
 
 UNREACHABLE = "the machines cannot connect directly"
@@ -89,4 +89,4 @@ def _ask(clients: Sequence[subprocess.Popen[bytes]], question: object) -> list[A
         with suppress(OSError):
             stream.write(f"{json.dumps(question)}\n".encode())
             stream.flush()
-    return [json.loads(read_marked_line(client, ssh_tasks.MARK)[0] or "null") for client in clients]
+    return [json.loads(read_marked_line(client, ANSWER)[0] or "null") for client in clients]

@@ -13,17 +13,12 @@ import psutil
 from hf_decentral.launch.addresses import choose_training_address, find_reachable_endpoint
 from hf_decentral.launch.cluster.probe import ProbeServer, ProbeTarget, probe_links
 from hf_decentral.launch.cluster.store import import_torch_quietly
+from hf_decentral.launch.remote.agent.protocol import ANSWER, report
 from hf_decentral.launch.ssh.shell import ROLE_VARIABLE
 from hf_decentral.launch.ssh.target import SshRole
 from hf_decentral.utils.network import get_local_address_for_host
 
-MARK = "hf-decentral answers:"
 _CONNECT_SECONDS = 1.3  # TCP repeats a lost SYN packet after 1 s; every start behind NAT waits this long
-
-
-def _answer(value: object) -> None:
-    sys.stdout.write(f"{MARK}{json.dumps(value)}\n")
-    sys.stdout.flush()
 
 
 def try_direct_path() -> None:
@@ -31,19 +26,19 @@ def try_direct_path() -> None:
     endpoints = [(host, port) for host, port in json.loads(sys.stdin.readline())]
     endpoint, _ = find_reachable_endpoint(endpoints, _CONNECT_SECONDS)
     if endpoint is None:
-        return _answer([])
+        return report([], ANSWER)
     me = secrets.token_hex(8)
     address = choose_training_address(get_local_address_for_host(endpoint[0]))
     with closing(ProbeServer(me, address)) as server:
-        _answer([endpoint[0], ProbeTarget(me, address, server.port)])
+        report([endpoint[0], ProbeTarget(me, address, server.port)], ANSWER)
         for line in sys.stdin:
             links = probe_links([ProbeTarget(*target) for target in json.loads(line)])
-            _answer(not any(link.problem for link in links.values()))
+            report(not any(link.problem for link in links.values()), ANSWER)
 
 
 def stand_by() -> None:
     """Import torch, then read a launcher's role and arguments, and make them those of this process."""
-    _answer(True)
+    report(True, ANSWER)
     import_torch_quietly()
     if line := sys.stdin.readline():  # none if the first machine has given up
         os.environ[ROLE_VARIABLE], sys.argv[1:] = json.loads(line)

@@ -15,7 +15,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from hf_decentral.launch import SSH_TASK_FLAG
-from hf_decentral.launch.cluster import ssh_tasks
+from hf_decentral.launch.remote.agent.protocol import ANSWER
 from hf_decentral.launch.ssh.target import SshRole, SshTarget, end_client, read_marked_line
 
 
@@ -39,7 +39,7 @@ class Standby:
             LaunchError: the machine has refused the key.
         """
         client = self._client.result()
-        answer, output = read_marked_line(client, ssh_tasks.MARK)
+        answer, output = read_marked_line(client, ANSWER)
         if answer is None:
             return None
         if client.stdin:
