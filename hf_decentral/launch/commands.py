@@ -1,4 +1,4 @@
-"""Build the commands that start the workers and the other machines' launchers."""
+"""Build the commands that start the workers and the other machines' launchers, and those of a dry run."""
 
 from __future__ import annotations
 
@@ -6,18 +6,13 @@ import math
 import shlex
 from collections.abc import Mapping, Sequence
 
-from hf_decentral.launch.addresses import Endpoint, format_endpoints
+from hf_decentral.launch.addresses import Endpoint, format_endpoints, list_reachable_addresses
+from hf_decentral.launch.credentials import expand_secrets_in_shell
+from hf_decentral.launch.devices import choose_num_processes, find_gpus
 from hf_decentral.launch.options import JOIN_SECONDS, RESTARTS, SAVE_SECONDS, LaunchOptions, format_flag
 from hf_decentral.launch.script import find_script
-from hf_decentral.launch.settings import FILES
-
-
-def make_rendezvous_flags(machines: int, rank: int, endpoint: Endpoint) -> list[str]:
-    """Return torchrun's flags for a static rendezvous, which is used because ``c10d`` would exchange
-    pickles.
-    """
-    flags = {"nnodes": machines, "node-rank": rank, "rdzv-endpoint": format_endpoints([endpoint])}
-    return ["--rdzv-backend=static", *(f"--{name}={value}" for name, value in flags.items())]
+from hf_decentral.launch.settings import FILES, make_settings_environment
+from hf_decentral.utils.network import LIGHTHOUSE_PORT
 
 
 def make_elastic_settings(lighthouse: Endpoint, host_index: int, num_hosts: int) -> dict[str, str]:
@@ -31,15 +26,6 @@ def make_worker_args(options: LaunchOptions, settings: Mapping[str, str]) -> lis
     """Return the arguments of ``python -m`` that start one worker."""
     optim = ["--optim", settings["optim"]] if "optim" in settings else []
     return ["hf_decentral.run", *optim, *find_script(options), *options.command[1:]]
-
-
-def escape_for_torchrun(argv: Sequence[str]) -> list[str]:
-    """Escape a command so that torchrun passes it on unchanged.
-
-    Otherwise torchrun would read a script flag such as ``--log`` as an abbreviation of one of its own, and
-    would expand ``$`` in arguments.
-    """
-    return ["--", *(word.replace("$", "$$") for word in argv)]
 
 
 def make_join_args(
@@ -98,3 +84,44 @@ def format_shell_command(argv: Sequence[str], env_vars: Mapping[str, str] | None
     """Return a command with its variables as a line for a shell."""
     assignments = [f"{name}={shlex.quote(value)}" for name, value in (env_vars or {}).items()]
     return " ".join([*assignments, shlex.join(argv)])
+
+
+def format_torchrun_commands(
+    options: LaunchOptions, settings: Mapping[str, str], extra: Mapping[str, str]
+) -> str:
+    """Return the torchrun command that each machine would run, for ``--dry-run``.
+
+    If this machine has GPUs, the other machines are assumed to have GPUs too.
+
+    Args:
+        extra: further environment variables.
+    """
+    address = options.address or list_reachable_addresses()[0]
+    gpus = len(find_gpus())
+    processes = "gpu" if gpus and not options.processes else choose_num_processes(options.processes, gpus)
+    lighthouse = (address, options.port or LIGHTHOUSE_PORT)
+    lines = []
+    if options.elastic:
+        serve = ["hf-decentral", "lighthouse", "--bind", format_endpoints([lighthouse])]
+        lines += ["# On this machine, in a terminal of its own:", format_shell_command(serve)]
+    for rank in range(options.num_machines):
+        if options.elastic:
+            variables = make_settings_environment(
+                {**settings, **make_elastic_settings(lighthouse, rank, options.num_machines)}
+            )
+            variables["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"
+            flags = ["--standalone", f"--max-restarts={options.max_restarts}"]
+        else:
+            variables = make_settings_environment(settings)
+            flags = [
+                "--rdzv-backend=static",  # c10d would exchange pickles
+                f"--nnodes={options.num_machines}",
+                f"--node-rank={rank}",
+                f"--rdzv-endpoint={format_endpoints([(address, options.listen_port)])}",
+            ]
+        # torchrun expands $, and without "--" it takes a script's --log for an abbreviation of its own flag.
+        words = [word.replace("$", "$$") for word in make_worker_args(options, settings)]
+        command = ["torchrun", *flags, f"--nproc-per-node={processes}", "-m", "--", *words]
+        lines.append("# On machine 0 (this one):" if rank == 0 else f"# On machine {rank}:")
+        lines.append(format_shell_command(command, {**extra, **variables}))
+    return expand_secrets_in_shell("\n".join(lines))

@@ -15,8 +15,8 @@ from hf_decentral.launch import addresses, config_file, devices, settings
 from hf_decentral.launch.cluster import nccl, route
 from hf_decentral.launch.cluster.standby import Standby
 from hf_decentral.launch.cluster.store import import_torch_quietly
+from hf_decentral.launch.commands import format_torchrun_commands
 from hf_decentral.launch.job.collect import Collector, Problems
-from hf_decentral.launch.job.dry_run import format_torchrun_commands
 from hf_decentral.launch.job.first import FirstLauncher
 from hf_decentral.launch.job.joining import JoiningLauncher
 from hf_decentral.launch.messages import MachineInfo, ScriptDescription
