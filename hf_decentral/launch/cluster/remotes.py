@@ -3,28 +3,146 @@
 from __future__ import annotations
 
 import io
+import json
+import math
+import os
+import re
 import subprocess
 import threading
 from collections.abc import Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
+from dataclasses import replace
 
 from hf_decentral.errors import LaunchError
 from hf_decentral.launch import SSH_TASK_FLAG
-from hf_decentral.launch.cluster.relay import OutputRelay
 from hf_decentral.launch.cluster.session import LauncherSession
-from hf_decentral.launch.cluster.standby import Standby
 from hf_decentral.launch.cluster.tunnel import Tunnel
+from hf_decentral.launch.guard import LOG_VARIABLE
 from hf_decentral.launch.messages import SSH_ENDED, MachineInfo, MachineLostNotice
-from hf_decentral.launch.output import print_message
+from hf_decentral.launch.output import escape_control_characters, print_message
+from hf_decentral.launch.remote.agent.protocol import ANSWER
 from hf_decentral.launch.ssh.master import SharedLogins
 from hf_decentral.launch.ssh.shell import NO_FOLDER, NO_PACKAGE
-from hf_decentral.launch.ssh.target import DISCONNECTED, REDIAL_SECONDS, SSH_FAILED, SshTarget, end_client
+from hf_decentral.launch.ssh.target import (
+    DISCONNECTED,
+    REDIAL_SECONDS,
+    SSH_FAILED,
+    SshRole,
+    SshTarget,
+    end_client,
+    read_marked_line,
+)
 
 _POLL_SECONDS = 0.1
 _LAST_OUTPUT_SECONDS = 3.0
 _REFUSED_SECONDS = 60.0
 _SILENT_SECONDS = 2.0
 _REFUSED = 2  # the exit status after an error of this package
+# Python's warnings begin with a path that differs between machines, and end with a line of source.
+_PYTHON_WARNING = re.compile(r"^.+?:\d+: (\w*Warning: .+)")
+_LOGGED_WARNING = re.compile(r"^(\[transformers\] .+|(?:WARNING|Warning):.+)")
+_HOLD_SECONDS = 20.0  # for this machine's workers to reach the same line
+_SEARCHED_BYTES = 1 << 20
+
+
+class Standby:
+    """A process on another machine that waits to become its launcher. Call :meth:`close` at the end.
+
+    A launcher takes seconds to import torch. So it does that while the first machine imports it too, chooses
+    the route and opens the tunnel. ``ssh_tasks.stand_by`` is the other end.
+    """
+
+    def __init__(self, target: SshTarget) -> None:
+        self.target = target
+        # The run's timeout is not known yet. The launcher ends this client itself when the machine is lost.
+        patient = replace(target, silence_seconds=math.inf)
+        self._thread = ThreadPoolExecutor(1)  # waits for the login, and lasts as long as the client must
+        self._client = self._thread.submit(patient.start, [SSH_TASK_FLAG, "standby"])
+
+    def run(self, role: SshRole, argv: Sequence[str]) -> tuple[subprocess.Popen[bytes], str] | None:
+        """Run ``hf-decentral ARGV``, and return the ssh client and what the login has printed so far.
+
+        Return None if the machine could not stand by, as with a busy sshd. A restricted login never does,
+        since that would let the first machine choose the script.
+
+        Raises:
+            LaunchError: the machine has refused the key.
+        """
+        client = self._client.result()
+        answer, output = read_marked_line(client, ANSWER)
+        if answer is None:
+            return None
+        if client.stdin:
+            with suppress(OSError), client.stdin as stream:  # it has just ended, as its status will show
+                stream.write(f"{json.dumps([role.to_json(), argv])}\n".encode())
+        return client, output
+
+    def close(self) -> None:
+        """End the ssh client, if it still runs."""
+        self._client.add_done_callback(_end_if_started)
+        self._thread.shutdown(wait=False)
+
+
+def _end_if_started(client: Future[subprocess.Popen[bytes]]) -> None:
+    if not client.exception():
+        end_client(client.result())
+
+
+class OutputRelay:
+    """Prints other machines' lines under their names, but a library's warning only once for all machines.
+
+    Call :meth:`close` at the end.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._held: dict[str, list[str]] = {}  # the lines of each warning, by its text
+        self._shown: set[str] = set()
+        self._awaits_source: dict[str, list[str]] = {}  # by machine
+
+    def show(self, machine: str, text: str) -> None:
+        """Print a line, or hold it back if it is a warning that this machine may print too."""
+        line = escape_control_characters(f"[{machine}] {text}")
+        with self._lock:
+            if (lines := self._awaits_source.pop(machine, None)) is not None and text.startswith("  "):
+                lines.append(line)
+            elif found := _PYTHON_WARNING.match(text):
+                self._awaits_source[machine] = self._hold(found[1], line)
+            elif found := _LOGGED_WARNING.match(text):
+                self._hold(found[1], line)
+            else:
+                print_message(line)
+
+    def _hold(self, warning: str, line: str) -> list[str]:
+        if warning in self._shown or warning in self._held:
+            return []
+        self._held[warning] = [line]
+        timer = threading.Timer(_HOLD_SECONDS, self._release, [warning])
+        timer.daemon = True
+        timer.start()
+        return self._held[warning]
+
+    def _release(self, warning: str) -> None:
+        with self._lock:
+            self._shown.add(warning)
+            if (lines := self._held.pop(warning, None)) and not _is_in_log(warning):
+                print_message("\n".join(lines))
+
+    def close(self) -> None:
+        """Print the warnings that are still held back."""
+        for warning in list(self._held):
+            self._release(warning)
+
+
+def _is_in_log(text: str) -> bool:
+    path = os.environ.get(LOG_VARIABLE, "/dev/stderr")  # a detached launcher prints to a file
+    if not os.path.isfile(path):
+        return False
+    with suppress(OSError), open(path, "rb") as log:
+        log.seek(max(0, os.fstat(log.fileno()).st_size - _SEARCHED_BYTES))
+        return text.encode() in log.read()
+    return False
 
 
 class RemoteLauncher:

@@ -16,10 +16,8 @@ from hf_decentral.launch.cluster import rendezvous, route
 from hf_decentral.launch.cluster.admission import MachineAdmitter
 from hf_decentral.launch.cluster.bandwidth import BandwidthTest
 from hf_decentral.launch.cluster.join_key import choose_key
-from hf_decentral.launch.cluster.relay import OutputRelay
-from hf_decentral.launch.cluster.remotes import RemoteLauncher
+from hf_decentral.launch.cluster.remotes import OutputRelay, RemoteLauncher, Standby
 from hf_decentral.launch.cluster.session import LauncherSession
-from hf_decentral.launch.cluster.standby import Standby
 from hf_decentral.launch.cluster.store import serve_tcp_store
 from hf_decentral.launch.cluster.tunnel import Tunnel
 from hf_decentral.launch.job.joining import MachineLauncher

@@ -13,7 +13,7 @@ from dataclasses import replace
 from hf_decentral.errors import DecentralizedError
 from hf_decentral.launch import addresses, config_file, devices, settings
 from hf_decentral.launch.cluster import nccl, route
-from hf_decentral.launch.cluster.standby import Standby
+from hf_decentral.launch.cluster.remotes import Standby
 from hf_decentral.launch.cluster.store import import_torch_quietly
 from hf_decentral.launch.commands import format_torchrun_commands
 from hf_decentral.launch.job.collect import Collector, Problems
