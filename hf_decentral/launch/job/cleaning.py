@@ -18,8 +18,7 @@ from hf_decentral.launch.output import (
 from hf_decentral.launch.remote.agent.files import is_outside
 from hf_decentral.launch.remote.agent.removal import remove_setup, survey_leftovers
 from hf_decentral.launch.remote.agent.results import RemoteFile
-from hf_decentral.launch.remote.group import MachineGroup
-from hf_decentral.launch.remote.machine import RemoteMachine
+from hf_decentral.launch.remote.machine import MachineGroup, RemoteMachine
 from hf_decentral.launch.ssh.target import SshTarget
 from hf_decentral.launch.sync.download.duplicates import find_equal_files
 from hf_decentral.utils.log import format_with_unit

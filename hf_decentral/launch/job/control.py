@@ -24,9 +24,8 @@ from hf_decentral.launch.job.release import (
 from hf_decentral.launch.output import format_names, get_first_line, print_message
 from hf_decentral.launch.remote.agent.idle import keep_awake
 from hf_decentral.launch.remote.agent.records import RUNNING
-from hf_decentral.launch.remote.group import MachineGroup
 from hf_decentral.launch.remote.launch_folder import Launch, LaunchFolder
-from hf_decentral.launch.remote.machine import RemoteMachine
+from hf_decentral.launch.remote.machine import MachineGroup, RemoteMachine
 from hf_decentral.launch.sync.download.fetching import Download
 from hf_decentral.launch.sync.download.outputs import OutputFolders
 from hf_decentral.launch.sync.download.placement import Placement

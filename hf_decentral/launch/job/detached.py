@@ -21,8 +21,8 @@ from hf_decentral.launch.output import print_message
 from hf_decentral.launch.remote.agent.files import make_relative
 from hf_decentral.launch.remote.agent.idle import ends_processes_at_logout
 from hf_decentral.launch.remote.agent.runs import DetachedLauncher
-from hf_decentral.launch.remote.group import MachineGroup
 from hf_decentral.launch.remote.launch_folder import LaunchFolder
+from hf_decentral.launch.remote.machine import MachineGroup
 from hf_decentral.launch.ssh.target import ENVIRONMENT_VARIABLE
 from hf_decentral.launch.sync.upload.inputs import find_checkpoint_kept_aside
 from hf_decentral.launch.sync.upload.setup import MachineSetup

@@ -17,9 +17,8 @@ from hf_decentral.launch.options import JOIN_SECONDS
 from hf_decentral.launch.output import escape_control_characters, print_message, write_to_log
 from hf_decentral.launch.remote.agent.records import PREPARING
 from hf_decentral.launch.remote.agent.runs import RunStatus
-from hf_decentral.launch.remote.group import MachineGroup
 from hf_decentral.launch.remote.launch_folder import LaunchFolder
-from hf_decentral.launch.remote.machine import RemoteMachine
+from hf_decentral.launch.remote.machine import MachineGroup, RemoteMachine
 from hf_decentral.launch.signals import StopSignalRecorder
 from hf_decentral.launch.ssh.target import REDIAL_SECONDS, KeyRefusedError
 from hf_decentral.launch.workers.rescue import HOME_COMMAND, make_resume_variables

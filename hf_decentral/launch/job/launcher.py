@@ -20,8 +20,8 @@ from hf_decentral.launch.job.phases import Job
 from hf_decentral.launch.messages import ScriptDescription
 from hf_decentral.launch.options import LaunchOptions
 from hf_decentral.launch.output import print_message
-from hf_decentral.launch.remote.group import MachineGroup
 from hf_decentral.launch.remote.launch_folder import LaunchFolder, find_current_run
+from hf_decentral.launch.remote.machine import MachineGroup
 from hf_decentral.launch.script import build_script_description
 from hf_decentral.launch.ssh.shell import IMPORT_PATH_VARIABLE
 from hf_decentral.launch.ssh.target import SshTarget

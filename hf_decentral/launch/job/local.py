@@ -22,8 +22,8 @@ from hf_decentral.launch.job.joining import JoiningLauncher
 from hf_decentral.launch.messages import MachineInfo, ScriptDescription
 from hf_decentral.launch.options import LaunchOptions
 from hf_decentral.launch.output import print_message
-from hf_decentral.launch.remote.group import MachineGroup
 from hf_decentral.launch.remote.launch_folder import LaunchFolder
+from hf_decentral.launch.remote.machine import MachineGroup
 from hf_decentral.launch.signals import StopSignalRecorder
 from hf_decentral.launch.ssh.target import SshRole
 from hf_decentral.launch.sync.upload.setup import MachineSetup

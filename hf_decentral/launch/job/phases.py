@@ -35,9 +35,8 @@ from hf_decentral.launch.options import LaunchOptions, split_command
 from hf_decentral.launch.output import escape_control_characters, print_message
 from hf_decentral.launch.remote.agent.records import PREPARING, RunRecord
 from hf_decentral.launch.remote.agent.runs import RunStatus
-from hf_decentral.launch.remote.group import MachineGroup
 from hf_decentral.launch.remote.launch_folder import Launch, LaunchFolder
-from hf_decentral.launch.remote.machine import RemoteMachine
+from hf_decentral.launch.remote.machine import MachineGroup, RemoteMachine
 from hf_decentral.launch.settings import merge_settings_sources
 from hf_decentral.launch.sync.download.fetching import exclude_other_downloads
 from hf_decentral.launch.sync.upload.inputs import list_possible_outputs
