@@ -24,12 +24,13 @@ from hf_decentral.launch.messages import (
     WorkerFailureNotice,
     WorkerSuccessNotice,
 )
-from hf_decentral.launch.output import escape_control_characters
+from hf_decentral.launch.output import escape_control_characters, print_message
 from hf_decentral.utils.network import list_peer_addresses
 
 POLL_SECONDS = 0.05
 SILENT_BEFORE_TRAINING = 10.0
 """Seconds after which a launcher counts as lost while no training loads the links."""
+_NOTICE_SECONDS = 5.0  # a full link may delay heartbeats by a few seconds
 
 
 @dataclass
@@ -183,3 +184,36 @@ class LauncherSession:
         targets = [ProbeTarget(m.id, getattr(m, attribute), m.probe_port) for m in joined]
         links = probe_links([target for target in targets if may_probe(target, peers)])
         return {m.id: links.get(m.id, ConnectionTestResult("it has not joined from there")) for m in machines}
+
+
+class SilenceReporter:
+    """A session's callback that prints when a machine stops answering, and when it answers again.
+
+    It names a silent machine long before that counts as lost.
+    """
+
+    def __init__(self, session: LauncherSession, offer: RunAnnouncement) -> None:
+        self._session = session
+        self._offer = offer
+        self._silent: set[str] = set()
+
+    def __call__(self) -> None:
+        """Print the changes since the last call."""
+        session = self._session
+        offer = self._offer
+        for machine in session.state.list_present_machines():
+            if machine.id == session.me or session.log.broken:
+                continue
+            is_first = machine.id == offer.sender
+            log = session.log
+            seconds = log.seconds_since_response() if is_first else log.seconds_since_heartbeat(machine.id)
+            is_silent = seconds > min(_NOTICE_SECONDS, offer.silence_seconds * 2 / 3)
+            if is_silent and machine.id not in self._silent:
+                self._silent.add(machine.id)
+                print_message(
+                    f"Machine {machine} does not answer. Waiting for up to {offer.silence_seconds:g} s "
+                    "(--set comm_timeout=SECONDS)."
+                )
+            elif not is_silent and machine.id in self._silent:
+                self._silent.remove(machine.id)
+                print_message(f"Machine {machine} answers again.")

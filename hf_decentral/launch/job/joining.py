@@ -11,8 +11,7 @@ from hf_decentral.errors import DecentralizedError
 from hf_decentral.launch import addresses, commands, settings
 from hf_decentral.launch.cluster import nccl, rendezvous
 from hf_decentral.launch.cluster.probe import ProbeServer
-from hf_decentral.launch.cluster.session import LauncherSession
-from hf_decentral.launch.cluster.silence import SilenceReporter
+from hf_decentral.launch.cluster.session import LauncherSession, SilenceReporter
 from hf_decentral.launch.cluster.store import serve_tcp_store
 from hf_decentral.launch.credentials import reveal_secrets
 from hf_decentral.launch.messages import LAUNCHER_ENDED, JoinRequest, MachineInfo, RunAnnouncement
