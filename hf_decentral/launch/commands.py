@@ -28,13 +28,6 @@ def make_worker_args(options: LaunchOptions, settings: Mapping[str, str]) -> lis
     return ["hf_decentral.run", *optim, *find_script(options), *options.command[1:]]
 
 
-def make_join_args(
-    options: LaunchOptions, endpoints: Sequence[Endpoint], settings: Mapping[str, str]
-) -> list[str]:
-    """Return the arguments of ``hf-decentral launch`` with which the other machines join."""
-    return ["--join", format_endpoints(endpoints), "--key", options.key, *make_peer_args(options, settings)]
-
-
 def make_peer_args(options: LaunchOptions, settings: Mapping[str, str]) -> list[str]:
     """Return those of a joining machine's arguments that say what it runs."""
     words = []

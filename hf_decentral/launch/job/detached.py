@@ -72,9 +72,24 @@ class DetachedTraining:
 
     def start(self, has_new_machines: bool) -> None:
         """Start the first machine's launcher."""
+        first = self._group.logins.targets[0]
+        variables = self._list_shared_variables()
+        variables |= {DETACHED_VARIABLE: "1", ENVIRONMENT_VARIABLE: first.environment_key}
+        variables[RANDOM_SEED_VARIABLE] = self._random_seed
+        # The other machines have stored the other variables with the key.
+        passed = (
+            [f"--secret={name}" for name in self._options.secret] if self._group.logins.targets[1:] else []
+        )
+        variables |= {
+            name: os.environ[name] for name in (RESUME_VARIABLE, CALL_VARIABLE) if name in os.environ
+        }
+        if os.path.exists(resumed := variables.get(RESUME_VARIABLE, "")):
+            variables[RESUME_VARIABLE] = make_relative(os.curdir, resumed)
         with closing(self._make_key()) as key:
             key.install()
-            self._group.first.start_run(self._id, self._describe_launcher(key))
+            command = [first.start_script, "launch", *key.make_flags(), *passed, *self._words]
+            launcher = DetachedLauncher(command, variables, key.comment, key.make_clean_up_script())
+            self._group.first.start_run(self._id, launcher)
             key.hand_over()
         print_message(
             f"The run is on {self._group.first}, and survives a closed lid. Return to it with "
@@ -121,23 +136,6 @@ class DetachedTraining:
 
     def _make_key(self) -> RunKey:
         return RunKey(self._group.machines, self._options, self._peer_words, self._list_shared_variables())
-
-    def _describe_launcher(self, key: RunKey) -> DetachedLauncher:
-        first = self._group.logins.targets[0]
-        variables = self._list_shared_variables()
-        variables |= {DETACHED_VARIABLE: "1", ENVIRONMENT_VARIABLE: first.environment_key}
-        variables[RANDOM_SEED_VARIABLE] = self._random_seed
-        # The other machines have stored the other variables with the key.
-        passed = (
-            [f"--secret={name}" for name in self._options.secret] if self._group.logins.targets[1:] else []
-        )
-        variables |= {
-            name: os.environ[name] for name in (RESUME_VARIABLE, CALL_VARIABLE) if name in os.environ
-        }
-        if os.path.exists(resumed := variables.get(RESUME_VARIABLE, "")):
-            variables[RESUME_VARIABLE] = make_relative(os.curdir, resumed)
-        command = [first.start_script, "launch", *key.make_flags(), *passed, *self._words]
-        return DetachedLauncher(command, variables, key.comment, key.make_clean_up_script())
 
 
 def _resume_from_checkpoint_kept_aside(options: LaunchOptions) -> None:

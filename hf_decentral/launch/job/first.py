@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import socket
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from concurrent.futures import Future
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing
 from dataclasses import replace
 
 from hf_decentral.errors import DecentralizedError, LaunchError
@@ -75,8 +75,16 @@ class FirstLauncher(MachineLauncher):
         Returns:
             The exit status, and why not to ask a machine of ``--ssh`` for its files, by position.
         """
-        with self._offer_setup_after_errors(), self._resources:
-            return self._train(reason_to_tunnel)
+        try:
+            with self._resources:
+                return self._train(reason_to_tunnel)
+        except DecentralizedError as error:
+            if any(remote.may_lack_something for remote in self._remotes.values()):
+                targets = [remote.target for remote in self._remotes.values()]
+                with self._signals.exit_at_once():
+                    missing = describe_what_is_missing(self._options, self._me.program, targets)
+                error.args = (f"{error}\n{missing}".rstrip(),)
+            raise
 
     def _train(self, reason_to_tunnel: Future[str]) -> tuple[int, dict[int, str]]:
         options = self._options
@@ -143,7 +151,8 @@ class FirstLauncher(MachineLauncher):
 
     def _invite_machines(self, targets: Sequence[SshTarget], port: int) -> None:
         options = self._options
-        words = commands.make_join_args(options, [(a, port) for a in self._addresses], self._settings)
+        endpoints = addresses.format_endpoints([(address, port) for address in self._addresses])
+        words = ["--join", endpoints, "--key", options.key, *commands.make_peer_args(options, self._settings)]
         if not self._tunnel:
             self._join_line = commands.format_shell_command(["hf-decentral", "launch", *words])
         if missing := options.num_machines - 1 - len(targets):
@@ -198,20 +207,6 @@ class FirstLauncher(MachineLauncher):
             self._resources.enter_context(server)
         else:
             self._resources.enter_context(serve_tcp_store(addresses.open_listener(address, port), address))
-
-    @contextmanager
-    def _offer_setup_after_errors(self) -> Iterator[None]:
-        try:
-            yield
-        except DecentralizedError as error:
-            remotes = self._remotes.values()
-            if any(remote.may_lack_something for remote in remotes):
-                with self._signals.exit_at_once():
-                    missing = describe_what_is_missing(
-                        self._options, self._me.program, [own.target for own in remotes]
-                    )
-                error.args = (f"{error}\n{missing}".rstrip(),)
-            raise
 
     def _offer_setup_after_failures(self, session: LauncherSession) -> None:
         """Say once what a machine with a failed worker lacks. A thread asks it, as the run may continue."""

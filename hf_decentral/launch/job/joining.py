@@ -100,7 +100,7 @@ class MachineLauncher:
         if not offer.elastic:
             ranks = environment.make_rank_variables(info.workers, me.rank, endpoint)
             supervisor = WorkerSupervisor(session, offer, options, self._signals)
-            return supervisor.run(lambda: LocalWorkerProcesses(ranks, words, variables))
+            return supervisor.run(LocalWorkerProcesses(ranks, words, variables))
         with ExitStack() as store:
 
             def start() -> LocalWorkerProcesses:

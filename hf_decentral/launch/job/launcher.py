@@ -6,7 +6,7 @@ import math
 import os
 import platform
 from collections.abc import Sequence
-from contextlib import ExitStack, closing, nullcontext
+from contextlib import ExitStack, closing
 from dataclasses import replace
 
 from hf_decentral.errors import LaunchError
@@ -55,10 +55,17 @@ def launch(options: LaunchOptions) -> int:
     os.environ.update(entry.partition("=")[::2] for entry in options.env if "=" in entry)
     folder = LaunchFolder()
     targets = _parse_targets(options, folder)
-    if not options.is_typed_by_user:
-        return _run_for_other_launcher(options, program, targets, folder)
-    with nullcontext() if options.dry_run else folder.keep_output(options.command):
-        return _run_job(options, program, targets, folder)
+    run = None if options.is_typed_by_user else find_current_run()
+    with ExitStack() as stack:
+        if run:  # this is a machine of --ssh, whose record shows the run as active meanwhile
+            os.environ.update({OUTPUTS_VARIABLE: str(run.outputs), RUN_LOCK_VARIABLE: str(run.lock)})
+            stack.enter_context(run.start())
+        elif options.is_typed_by_user and not options.dry_run:
+            stack.enter_context(folder.keep_output(options.command))
+        status = _run_job(options, program, targets, folder)
+        if run:
+            run.write_status(status)
+    return status
 
 
 def _parse_targets(options: LaunchOptions, folder: LaunchFolder) -> list[SshTarget]:
@@ -68,19 +75,6 @@ def _parse_targets(options: LaunchOptions, folder: LaunchFolder) -> list[SshTarg
     targets = options.parse_ssh_targets(variables)
     targets = [replace(target, is_restricted=is_in_detached_run()) for target in targets]
     return targets if options.setup or not options.dry_run else []
-
-
-def _run_for_other_launcher(
-    options: LaunchOptions, program: ScriptDescription, targets: Sequence[SshTarget], folder: LaunchFolder
-) -> int:
-    """Run on a machine of ``--ssh``, whose record shows the run as active meanwhile."""
-    if (run := find_current_run()) is None:
-        return _run_job(options, program, targets, folder)
-    os.environ.update({OUTPUTS_VARIABLE: str(run.outputs), RUN_LOCK_VARIABLE: str(run.lock)})
-    with run.start():
-        status = _run_job(options, program, targets, folder)
-        run.write_status(status)
-    return status
 
 
 def _run_job(

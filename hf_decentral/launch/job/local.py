@@ -64,8 +64,12 @@ class LocalTraining:
 
     def check(self, setup: MachineSetup | None) -> bool:
         """Count this machine's devices; in a dry run, print the equivalent commands instead."""
-        if setup:
-            _warn_of_unused_gpus(setup)
+        having = setup.list_machines_with_gpus() if setup else []
+        if having and not are_cpus_requested(os.environ) and not devices.find_gpus():
+            print_message(
+                f"Warning: this run would not use the GPU of {', '.join(map(str, having))}, since torch "
+                "finds no local GPU. To train only remotely, press Ctrl-C and add --processes 0."
+            )
         if self._options.dry_run:
             sys.stdout.write(f"{format_torchrun_commands(self._options, self._settings, self._variables)}\n")
             return False
@@ -106,39 +110,21 @@ class LocalTraining:
 
     def _train(self, signals: StopSignalRecorder) -> tuple[int, dict[int, str]]:
         options = self._options
-        if options.join:
-            return _join(options, self._machine, signals, addresses.parse_endpoints(options.join)), {}
-        launcher = FirstLauncher(options, self._machine, signals, self._group.logins, self._standbys)
-        return launcher.run(self._reason_to_tunnel)
+        if not options.join:
+            launcher = FirstLauncher(options, self._machine, signals, self._group.logins, self._standbys)
+            return launcher.run(self._reason_to_tunnel)
+        endpoints = addresses.parse_endpoints(options.join)
+        again = False
+        while True:
+            try:
+                return JoiningLauncher(options, self._machine, signals).run(endpoints, again=again), {}
+            except FirstMachineLost:
+                again = True
+                print_message("Waiting for the first machine. If it has ended, repeat its command there.")
 
     def _start_standbys(self) -> None:
         for target in self._group.logins.targets:
             self._standbys.append(self._resources.enter_context(closing(Standby(target))))
-
-
-def _warn_of_unused_gpus(setup: MachineSetup) -> None:
-    if are_cpus_requested(os.environ) or not (having := setup.list_machines_with_gpus()):
-        return
-    if not devices.find_gpus():
-        print_message(
-            f"Warning: this run would not use the GPU of {', '.join(map(str, having))}, since torch finds "
-            "no local GPU. To train only remotely, press Ctrl-C and add --processes 0."
-        )
-
-
-def _join(
-    options: LaunchOptions,
-    machine: MachineInfo,
-    signals: StopSignalRecorder,
-    endpoints: list[addresses.Endpoint],
-) -> int:
-    again = False
-    while True:
-        try:
-            return JoiningLauncher(options, machine, signals).run(endpoints, again=again)
-        except FirstMachineLost:
-            again = True
-            print_message("Waiting for the first machine. If it has ended, repeat its command there.")
 
 
 def _apply_config_file(options: LaunchOptions, program: ScriptDescription) -> dict[str, str]:

@@ -107,9 +107,8 @@ class WorkerSupervisor:
         self._done = False
         self._remind_at: float | None = None
 
-    def run(self, start: Callable[[], LocalWorkerProcesses]) -> int:
-        """Start the workers, watch them until the run ends, and return the launcher's exit status."""
-        workers = start()
+    def run(self, workers: LocalWorkerProcesses) -> int:
+        """Watch newly started workers until the run ends, and return the launcher's exit status."""
         self._rescue = LocalRescue(workers.folder, workers.kill, self._session.me)
         workers.name_successor(str(self._options.save_timeout))
         try:
