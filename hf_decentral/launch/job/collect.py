@@ -13,7 +13,7 @@ from hf_decentral.job.checkpoint.folder import WEIGHTS
 from hf_decentral.launch.output import get_first_line, print_message
 from hf_decentral.launch.remote.agent.idle import keep_awake
 from hf_decentral.launch.remote.agent.records import RUNNING
-from hf_decentral.launch.remote.agent.results import Listing, RemoteFile
+from hf_decentral.launch.remote.agent.results import Listing
 from hf_decentral.launch.remote.agent.runs import RunStatus
 from hf_decentral.launch.remote.launch_folder import LaunchFolder
 from hf_decentral.launch.remote.machine import RemoteMachine
@@ -56,7 +56,15 @@ class Collector:
                 if status is None:
                     problem = f"it has no record of run {self._folder.id}"
                 else:
-                    placement = self._make_placement(machine, status, outputs, has_ended)
+                    placement = Placement(
+                        outputs,
+                        self._folder.get_side_folder(status.record.position, machine.target),
+                        is_first=status.record.has_first_worker,
+                        is_whole=status.record.is_detached,
+                        began=time.time() - status.age,  # each time, since a clock may lag after a sleep
+                        is_running=not has_ended or status.state == RUNNING,
+                        has_failed=has_ended and not status.has_ended_cleanly,
+                    )
                     problem = self._download(machine, status, placement)
                     downloads.append((machine, status, placement))
             except (LaunchError, OSError) as error:
@@ -66,20 +74,6 @@ class Collector:
         if not problems:
             self._finish(downloads, has_ended)
         return problems
-
-    def _make_placement(
-        self, machine: RemoteMachine, status: RunStatus, outputs: OutputFolders, has_ended: bool
-    ) -> Placement:
-        record = status.record
-        return Placement(
-            outputs,
-            self._folder.get_side_folder(record.position, machine.target),
-            is_first=record.has_first_worker,
-            is_whole=record.is_detached,
-            began=time.time() - status.age,  # derived each time, since a clock may lag after a sleep
-            is_running=not has_ended or status.state == RUNNING,
-            has_failed=has_ended and not status.has_ended_cleanly,
-        )
 
     def _download(self, machine: RemoteMachine, status: RunStatus, placement: Placement) -> str:
         outputs = placement.outputs
@@ -93,8 +87,12 @@ class Collector:
         listing = machine.list_results(status.record.id, list(map(str, outputs.remote)))
         if placement.is_first:
             self._note_outputs(status, listing, outputs)
-        if placement.is_running:
-            files = [file for file in listing.files if _is_ready_early(file, outputs)]
+        if placement.is_running:  # any other file may be half written
+            files = [
+                file
+                for file in listing.files
+                if (file.checkpoint and outputs.contains(file.path)) or EVENTS_NAME.fullmatch(file.path.name)
+            ]
             listing = replace(listing, files=files)
         elif doubt := _explain_doubt(machine, status, listing, outputs):
             self._folder.update(doubt=doubt)
@@ -124,16 +122,13 @@ class Collector:
                 with exclude_other_downloads():
                     delete_rotated_checkpoints(machine, status.outputs, placement, stamps)
             if placement.is_first and not placement.is_running:
-                self._download_log(machine, status)
+                with suppress(OSError), self._folder.remote_log.open("wb") as log:
+                    while log.tell() < status.output_bytes:
+                        if not log.write(machine.read_output(self._folder.id, log.tell())[1]):
+                            break
         # The first machine last: while its record is open, repeating the command asks the others again.
         if has_ended and all(machine.close_run(run.record.id) for machine, run, _ in downloads[::-1]):
             self._folder.update(is_collected=is_whole_run)
-
-    def _download_log(self, machine: RemoteMachine, status: RunStatus) -> None:
-        with suppress(OSError), self._folder.remote_log.open("wb") as log:
-            while log.tell() < status.output_bytes:
-                if not log.write(machine.read_output(self._folder.id, log.tell())[1]):
-                    break
 
 
 def _find_peer_of_first_version(machine: RemoteMachine) -> RunStatus | None:
@@ -144,13 +139,6 @@ def _find_peer_of_first_version(machine: RemoteMachine) -> RunStatus | None:
                 run, record=replace(run.record, is_detached=True, position=machine.target.role.index)
             )
     return None
-
-
-def _is_ready_early(file: RemoteFile, outputs: OutputFolders) -> bool:
-    """Return whether a file can be used while its run continues. Any other may be half written."""
-    return bool(file.checkpoint and outputs.contains(file.path)) or bool(
-        EVENTS_NAME.fullmatch(file.path.name)
-    )
 
 
 def _explain_doubt(

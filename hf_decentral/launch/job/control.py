@@ -78,8 +78,15 @@ def attach(run_id: str, stops: bool = False) -> int:
         stops: first have it save and stop.
     """
     run = LaunchFolder.find_run(run_id)
-    if run.launch.is_preparing and not _wait_for_setup(run, stops):
-        return FAILED
+    if run.launch.is_preparing:
+        print_message(f"{'Stopping' if stops else 'Waiting for'} the set-up of run {run.id}.")
+        if stops:
+            os.kill(run.launch.process, signal.SIGTERM)
+        while run.is_launcher_alive and run.launch.is_preparing:
+            time.sleep(_POLL_SECONDS)
+        if run.launch.is_preparing:
+            print_message(f"The run has not started. Its log is {run.log}.")
+            return FAILED
     if not run.launch.is_detached and run.is_launcher_alive:  # which downloads the results itself
         offset = run.log.stat().st_size if stops else 0
         if stops:
@@ -96,18 +103,6 @@ def attach(run_id: str, stops: bool = False) -> int:
         with closing(MachineGroup(run.launch.parse_targets())) as group:
             return _finish_remote_run(group, run, stops)
     return _read_exit_status(run)
-
-
-def _wait_for_setup(run: LaunchFolder, stops: bool) -> bool:
-    """Wait until a launch has set up its machines or has ended, and return whether its run has started."""
-    print_message(f"{'Stopping' if stops else 'Waiting for'} the set-up of run {run.id}.")
-    if stops:
-        os.kill(run.launch.process, signal.SIGTERM)
-    while run.is_launcher_alive and run.launch.is_preparing:
-        time.sleep(_POLL_SECONDS)
-    if run.launch.is_preparing:
-        print_message(f"The run has not started. Its log is {run.log}.")
-    return not run.launch.is_preparing
 
 
 def _finish_remote_run(group: MachineGroup, run: LaunchFolder, stops: bool) -> int:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from hf_decentral.errors import LaunchError, SettingsError
 from hf_decentral.launch.options import LaunchOptions, split_command
-from hf_decentral.launch.output import format_names, print_message
+from hf_decentral.launch.output import print_message
 from hf_decentral.launch.remote.agent.files import hash_files, read_stamp
 from hf_decentral.launch.remote.agent.results import CHECKPOINT_NAME
 from hf_decentral.launch.remote.launch_folder import LaunchFolder
@@ -70,15 +70,6 @@ def list_edited_files(machine: RemoteMachine, run: LaunchFolder) -> list[str]:
     local = hash_files(os.curdir, changed)
     remote = machine.hash_files(changed)
     return [name for name in changed if local.get(name) != remote.get(name)]
-
-
-def explain_held_back(status: int, is_safe: bool, edited: list[str]) -> str:
-    """Return why the user may still need the machines, or ""."""
-    if status:
-        return "the run has not finished"
-    if edited:
-        return f"the run had an earlier version of {format_names(edited)}"
-    return "" if is_safe else "a machine is still needed"
 
 
 def remind_of_on_finish(run: LaunchFolder) -> None:

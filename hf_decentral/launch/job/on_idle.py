@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from contextlib import suppress
 
 from hf_decentral.errors import LaunchError
 from hf_decentral.launch.job.on_finish import find_program
@@ -32,12 +31,6 @@ def check_disk(machine: RemoteMachine, options: LaunchOptions, is_first_copy: bo
             f"--on-idle was given, but {given}", "stopping the machine would erase the results", _ADVICE
         )
     print_message(f"Warning: {given}, which a stop or restart may erase. To keep results, {_ADVICE}.")
-
-
-def watch_setup(machine: RemoteMachine, options: LaunchOptions, run_id: str) -> None:
-    """Have the command also follow a failed set-up, if the machine has its program already."""
-    with suppress(LaunchError):  # the watcher that replaces this one reports any problem
-        start_watcher(machine, options, f"set-up of {run_id}")
 
 
 def start_watcher(machine: RemoteMachine, options: LaunchOptions, run_id: str) -> None:

@@ -17,12 +17,7 @@ from hf_decentral.errors import LaunchError
 from hf_decentral.launch import commands
 from hf_decentral.launch.job import on_idle
 from hf_decentral.launch.job.collect import Collector, Problems
-from hf_decentral.launch.job.on_finish import (
-    explain_held_back,
-    list_edited_files,
-    remind_of_on_finish,
-    run_on_finish,
-)
+from hf_decentral.launch.job.on_finish import list_edited_files, remind_of_on_finish, run_on_finish
 from hf_decentral.launch.job.release import (
     describe_obstacle,
     format_fetch_command,
@@ -32,7 +27,7 @@ from hf_decentral.launch.job.release import (
 )
 from hf_decentral.launch.messages import ScriptDescription
 from hf_decentral.launch.options import LaunchOptions, split_command
-from hf_decentral.launch.output import escape_control_characters, print_message
+from hf_decentral.launch.output import escape_control_characters, format_names, print_message
 from hf_decentral.launch.remote.agent.records import PREPARING, RunRecord
 from hf_decentral.launch.remote.agent.runs import RunStatus
 from hf_decentral.launch.remote.launch_folder import Launch, LaunchFolder
@@ -174,7 +169,12 @@ class Job:
                     on_idle.check_disk(plan.machine, options, plan.disk.is_first_copy)
             if not options.dry_run:
                 self._claim_machines(setup)
-                self._prepare_end_of_rental()
+                for machine in machines:
+                    if options.on_finish:
+                        warn_of_earlier_runs(machine)
+                    if options.on_idle:  # also after a failed set-up, if the machine has its program already
+                        with suppress(LaunchError):  # the watcher that replaces this one reports any problem
+                            on_idle.start_watcher(machine, options, f"set-up of {self._folder.id}")
             uses_gpus = training.check(setup)
             if options.dry_run:
                 return
@@ -186,13 +186,6 @@ class Job:
             self._folder.write("uploaded", setup.offered_stamps if setup else {})
             self._folder.save(self._describe_launch())
         training.start(has_new_machines)
-
-    def _prepare_end_of_rental(self) -> None:
-        for machine in self._machines:
-            if self._options.on_finish:
-                warn_of_earlier_runs(machine)
-            if self._options.on_idle:
-                on_idle.watch_setup(machine, self._options, self._folder.id)
 
     def _collect_earlier_runs(self) -> bool:
         try:
@@ -274,13 +267,19 @@ def release(machines: Sequence[RemoteMachine], run: LaunchFolder, status: int, p
         return status
     verdicts = judge_machines(machines, problems)
     command = run.launch.on_finish
-    is_safe = all(verdict.is_safe for verdict in verdicts)
     edited = [] if verdicts[0].problem else list_edited_files(machines[0], run)
-    held_back = explain_held_back(status, is_safe, edited)
+    outdated = f"the run had an earlier version of {format_names(edited)}"
+    held_back = ""
+    if status:
+        held_back = "the run has not finished"
+    elif edited:
+        held_back = outdated
+    elif not all(verdict.is_safe for verdict in verdicts):
+        held_back = "a machine is still needed"
     if command and held_back:
         print_message(f"--on-finish was not run, since {held_back}.")
     elif edited:
-        print_message(f"Warning: {explain_held_back(0, True, edited)}.")
+        print_message(f"Warning: {outdated}.")
     print_verdict(verdicts)
     if command and not held_back:
         # Only once: two terminals may be attached, and a later `attach` may find the machine rented again.

@@ -98,8 +98,14 @@ class Status:
         lines = [format_table([self.HEADER, *rows]) if rows else "No run was found."]
         for verdict in self.machines:
             lines += verdict.list_doubts()
-            if verdict.idle_attempts.count:
-                lines.append(_describe_idle_attempts(verdict))
+            attempts = verdict.idle_attempts
+            if attempts.count:
+                times = "once" if attempts.count == 1 else f"{attempts.count} times"
+                line = (
+                    f"{verdict.target} is still running, although the command of --on-idle was started "
+                    f"{times}. Its output is in {attempts.log} there."
+                )
+                lines.append(escape_control_characters(line))
             if verdict.problem:
                 lines.append(f"{verdict.target} cannot be reached: {verdict.problem}.")
             else:
@@ -107,15 +113,6 @@ class Status:
                     f"It is {'safe' if verdict.is_safe else 'not safe yet'} to stop renting {verdict.target}."
                 )
         return "\n".join(lines)
-
-
-def _describe_idle_attempts(verdict: MachineVerdict) -> str:
-    attempts = verdict.idle_attempts
-    times = "once" if attempts.count == 1 else f"{attempts.count} times"
-    return escape_control_characters(
-        f"{verdict.target} is still running, although the command of --on-idle was started {times}. "
-        f"Its output is in {attempts.log} there."
-    )
 
 
 def read_status(run_id: str, way: Launch | None) -> Status:
@@ -146,10 +143,6 @@ def read_status(run_id: str, way: Launch | None) -> Status:
         summaries.append(_summarize_local(run, found.pop(run.id, []), is_silent))
     others = [] if run_id else list(map(_summarize_remote, found.values()))
     return Status([*summaries, *others], list(verdicts.values()))
-
-
-def _awaits_collection(launch: Launch) -> bool:
-    return bool(launch.ssh) and not launch.is_collected
 
 
 def _identify(target: SshTarget) -> tuple[str, ...]:
@@ -205,7 +198,7 @@ def _summarize_local(
     launch = run.launch
     remote = _summarize_remote(holders) if holders else None
     is_unknown = has_silent_machine and not launch.is_collected
-    is_missing = remote is None and _awaits_collection(launch) and not launch.is_preparing
+    is_missing = remote is None and launch.ssh and not (launch.is_collected or launch.is_preparing)
     pending = None if is_unknown or is_missing else remote.not_downloaded if remote else {}
     machines = list(map(str, launch.parse_targets()))
     if remote and launch.is_detached:
