@@ -10,13 +10,11 @@ import sys
 import tempfile
 from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import NamedTuple
 
 from hf_decentral.launch.output import escape_control_characters, print_progress
 from hf_decentral.launch.remote.agent.files import find_rsync
 from hf_decentral.launch.remote.machine import RemoteMachine
 from hf_decentral.launch.ssh import shell
-from hf_decentral.launch.ssh.target import SshTarget
 
 _MARK = "hf-decentral starts rsync"
 # rsync would take a greeting of .bashrc for its protocol. It needs ssh's status to notice a failure there.
@@ -41,59 +39,46 @@ _NEGOTIATES_COMPRESSION = [3, 2]  # some builds of earlier versions refuse --com
 _PROGRESS = re.compile(r"\s*[\d,.]+\s+(\d+%)\s+(\S+/s)\s+\S+\s*(\(xfr.*?\))?")
 
 
-class Folders(NamedTuple):
-    """The two ends of a transfer."""
-
-    here: str
-    there: str
-    is_upload: bool
-
-
 def describe_missing_rsync(machine: RemoteMachine) -> str:
     """Return a phrase that names the machine without rsync, or ""."""
     lacking = "this machine" if not find_rsync() else "" if machine.rsync else machine.target
     return f"the program rsync is not installed on {lacking}" if lacking else ""
 
 
-def _make_remote_shell(target: SshTarget, folders: Folders, program: str) -> str:
-    """Return the script that starts the remote rsync. In flags, openrsync would strip its quotes."""
-    there = shlex.quote(folders.there)
-    # Older versions of rsync neither create nor quote the folder.
-    server = f"echo; echo {_MARK}; "
-    if folders.is_upload:
-        server += f"mkdir -p -- {there} && "
-    server += f'cd -- {there} && exec {shlex.quote(program)} "$@"'
-    ssh = [*target.make_client_command(), "--", target.destination, shell.wrap_script(server)]
-    return _REMOTE_SHELL.format(mark=_MARK, ssh=ssh)
-
-
 def run_rsync(
-    machine: RemoteMachine, folders: Folders, names: Iterable[str], flags: Sequence[str] = ()
+    machine: RemoteMachine, here: str, there: str, names: Iterable[str], flags: Sequence[str], is_upload: bool
 ) -> str:
-    """Copy the named files with their progress shown, and return why that has failed, or ""."""
+    """Copy the named files between a local and a remote folder; return why that has failed, or ""."""
     local = find_rsync()
     remote = machine.rsync
     if not (local and remote):
         return describe_missing_rsync(machine)
-    if folders.is_upload:
+    if is_upload:
         flags = [*flags, "--no-implied-dirs" if local.version >= _SENDS_PARENTS else "--omit-dir-times"]
     if local.version >= _REPORTS_PROGRESS:
         flags = [*flags, "--info=progress2"]
     if min(local.version, remote.version) >= _NEGOTIATES_COMPRESSION:
         flags = [*flags, "--compress"]
+    # A script starts the remote rsync: in flags, openrsync would strip its quotes.
+    # Older versions of rsync neither create nor quote the folder.
+    server = f"echo; echo {_MARK}; "
+    if is_upload:
+        server += f"mkdir -p -- {shlex.quote(there)} && "
+    server += f'cd -- {shlex.quote(there)} && exec {shlex.quote(remote.path)} "$@"'
+    ssh = [*machine.target.make_client_command(), "--", machine.target.destination, shell.wrap_script(server)]
     # Not as the working folder, from which the user's ssh command may name its key.
-    ends = [os.path.join(os.path.abspath(folders.here), ""), "remote:."]
+    ends = [os.path.join(os.path.abspath(here), ""), "remote:."]
     with tempfile.TemporaryDirectory() as scratch:
         listed = Path(scratch, "files")
         script = Path(scratch, "connect")
         listed.write_bytes(b"".join(b"./%b\0" % os.fsencode(name) for name in names))  # "#a" is a comment
-        script.write_text(_make_remote_shell(machine.target, folders, remote.path))
+        script.write_text(_REMOTE_SHELL.format(mark=_MARK, ssh=ssh))
         client = f'"{sys.executable}" -IS "{script}"'
         command = ["rsync", *_FLAGS, *flags, f"--files-from={listed}", "-e", client]
-        command += ends if folders.is_upload else ends[::-1]
+        command += ends if is_upload else ends[::-1]
         process = machine.start_beside(command)
         errors = []
-        title = f"Copying to {machine.target}" if folders.is_upload else f"Fetching from {machine.target}"
+        title = f"Copying to {machine.target}" if is_upload else f"Fetching from {machine.target}"
         print_progress(title)
         with io.TextIOWrapper(process.stdout or io.BytesIO(), errors="replace") as lines:
             for line in lines:

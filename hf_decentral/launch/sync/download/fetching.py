@@ -21,7 +21,7 @@ from hf_decentral.launch.sync.download.duplicates import find_equal_files, find_
 from hf_decentral.launch.sync.download.installing import INCOMING, FileInstaller
 from hf_decentral.launch.sync.download.outputs import EVENTS_NAME
 from hf_decentral.launch.sync.download.placement import Placement, Transfer
-from hf_decentral.launch.sync.rsync import Folders, run_rsync
+from hf_decentral.launch.sync.rsync import run_rsync
 
 _MOST_FILES_NAMED = 3
 
@@ -104,8 +104,9 @@ class Download:
                 start = incoming / transfer.files[0].name
                 start.parent.mkdir(parents=True, exist_ok=True)
                 shutil.copy2(transfer.destination, start)
-        folders = Folders(str(incoming), os.path.join(self._machine.folder, root), is_upload=False)
-        problem = run_rsync(self._machine, folders, (file.name for file in _list_files(transfers)))
+        there = os.path.join(self._machine.folder, root)
+        wanted = [file.name for file in _list_files(transfers)]
+        problem = run_rsync(self._machine, str(incoming), there, wanted, flags=(), is_upload=False)
         good = self._verify(_list_files(transfers), incoming)
         failed = [transfer for transfer in transfers if not good.issuperset(transfer.files)]
         unfinished = {transfer.unit for transfer in failed}

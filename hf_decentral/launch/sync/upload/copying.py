@@ -11,14 +11,9 @@ from pathlib import PurePath
 from hf_decentral.errors import LaunchError
 from hf_decentral.launch.output import confirm, format_names, print_message
 from hf_decentral.launch.remote.agent.files import REPLACED, finish_copy, move_aside
-from hf_decentral.launch.sync.rsync import Folders, describe_missing_rsync, run_rsync
+from hf_decentral.launch.sync.rsync import describe_missing_rsync, run_rsync
 from hf_decentral.launch.sync.upload.plan import SetupPlan
 from hf_decentral.utils.log import format_with_unit
-
-_FLAGS = (
-    "--ignore-times",  # the plan has chosen the files
-    *("--copy-links", "--backup"),
-)
 
 
 def check_copy(plan: SetupPlan, most_megabytes: float) -> None:
@@ -70,9 +65,11 @@ def _copy_below(plan: SetupPlan, root: str, names: list[str], replaced: str) -> 
     """Copy the files below one folder, and say which replaced ones were edited there and are kept."""
     machine = plan.machine
     target = plan.machine.target
-    folders = Folders(root, os.path.join(target.folder, root), is_upload=True)
+    there = os.path.join(target.folder, root)
     relative = [str(PurePath(name).relative_to(root)) for name in names]
-    if problem := run_rsync(machine, folders, relative, [*_FLAGS, f"--backup-dir={replaced}"]):
+    # The plan has chosen the files, so their times do not count.
+    flags = ["--ignore-times", "--copy-links", "--backup", f"--backup-dir={replaced}"]
+    if problem := run_rsync(machine, root, there, relative, flags, is_upload=True):
         raise LaunchError(
             f"not all files could be copied to {target} ({problem})",
             f"each file there is whole, and the replaced ones are in {replaced}",
@@ -80,5 +77,5 @@ def _copy_below(plan: SetupPlan, root: str, names: list[str], replaced: str) -> 
         )
     stamps = {name: plan.files[name] for name in names}
     if kept := machine.call(finish_copy, folder=target.folder, stamps=stamps, root=root, replaced=replaced):
-        where = os.path.normpath(os.path.join(folders.there, replaced))
+        where = os.path.normpath(os.path.join(there, replaced))
         print_message(f"{target} had its own version of {format_names(kept)}, now in {where}.")
