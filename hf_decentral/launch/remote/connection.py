@@ -94,7 +94,9 @@ class AgentConnection:
 
         Closing a pipe waits for the thread that uses it, which :meth:`close` itself must not do.
         """
-        self._send_heartbeats()
+        self._send("")  # and the modules, while the caller does something else
+        while not self._is_closed.wait(protocol.HEARTBEAT_SECONDS) and self.is_open():
+            self._send("")
         self._is_closed.wait()
         with self._sending, suppress(OSError):  # unsent bytes have no reader any more
             if self._client.stdin:
@@ -111,11 +113,6 @@ class AgentConnection:
             if stream and not stream.closed:
                 stream.write(message.encode())
                 stream.flush()
-
-    def _send_heartbeats(self) -> None:
-        self._send("")  # and the modules, while the caller does something else
-        while not self._is_closed.wait(protocol.HEARTBEAT_SECONDS) and self.is_open():
-            self._send("")
 
     def is_open(self) -> bool:
         """Return whether the connection still exists."""
@@ -163,7 +160,11 @@ class AgentConnection:
             if not line.endswith("\n"):  # the connection has ended inside it
                 output += line
             elif answer := line.partition(protocol.ANSWER)[2]:
-                return self._read_answer(json.loads(answer))
+                outcome = json.loads(answer)
+                if "result" in outcome:
+                    return outcome["result"]
+                given, expected, advice = map(escape_control_characters, outcome["failure"])
+                raise LaunchError(f"on {self.target}, {given}", expected, advice)
             elif progress := line.partition(protocol.PROGRESS)[2]:
                 write_to_log(f"{self._format(progress)}\n")
                 print_progress(self._format(progress))
@@ -175,12 +176,6 @@ class AgentConnection:
 
     def _format(self, text: str) -> str:
         return escape_control_characters(f"[{self.target}] {json.loads(text)}")
-
-    def _read_answer(self, answer: dict[str, Any]) -> Any:
-        if "result" in answer:
-            return answer["result"]
-        given, expected, advice = map(escape_control_characters, answer["failure"])
-        raise LaunchError(f"on {self.target}, {given}", expected, advice)
 
     def _explain_end(self, output: str) -> LaunchError:
         status = self._client.wait()

@@ -314,7 +314,7 @@ class _Builder:
         report("Installing torch")
         problem = "none runs with its driver and GPUs"
         for arguments in self._order.torch_builds:
-            if not (problem := self._installer.install(self._python, arguments)):
+            if not (problem := self._installer.run("install", self._python, arguments)):
                 break
         else:
             raise SetupFailure(
@@ -369,4 +369,4 @@ class _Builder:
     def _install(self, packages: list[Package], *flags: str) -> str:
         wanted = [own.requirement or str(self._wheels[own.name]) for own in packages]
         # The list is complete, and works on the first machine even if a resolver would object.
-        return self._installer.install(self._python, ["--no-deps", *flags, *wanted]) if wanted else ""
+        return self._installer.run("install", self._python, ["--no-deps", *flags, *wanted]) if wanted else ""

@@ -121,10 +121,6 @@ class Installer:
         """Create a virtual environment from a Python's path or version; return the problem, or ""."""
         return run_step(self._uv, "venv", "--no-project", "--python", python, folder)
 
-    def install(self, python: Path, arguments: Sequence[str]) -> str:
-        """Install into a Python's environment; return the problem, or ""."""
-        return self.run("install", python, arguments)
-
     def run(self, verb: str, python: Path, arguments: Sequence[str]) -> str:
         """Run a command of ``uv pip`` that reads the indexes; return the problem, or ""."""
         problem = run_step(self._uv, "pip", verb, "--python", python, *self._flags, *arguments)
