@@ -23,6 +23,7 @@ from hf_decentral.launch.ssh.target import (
     SshTarget,
     end_client,
     read_marked_line,
+    run_ssh,
 )
 from hf_decentral.utils.launched import FORWARD_ATTEMPTS
 from hf_decentral.utils.network import LOOPBACK
@@ -70,9 +71,7 @@ class MasterConnection:
     def _run(self, *words: str, timeout: float | None = None) -> subprocess.CompletedProcess[bytes]:
         # With its master gone, ssh would otherwise connect by itself.
         command = ["ssh", "-F", "/dev/null", "-S", self._socket, "-oProxyCommand=false", *words]
-        return subprocess.run(
-            command, stdin=subprocess.DEVNULL, capture_output=True, start_new_session=True, timeout=timeout
-        )
+        return run_ssh(command, timeout)
 
     def request(self, verb: str, direction: str, port: int, alias: int = 0) -> bool:
         """Add (``forward``) or remove (``cancel``) a forward, and return whether that has succeeded."""
@@ -114,15 +113,8 @@ class MasterConnection:
         """
         done = self._run("_", shell.LIST_OPEN_PORTS)
         if done.returncode == SSH_FAILED:  # sshd may limit a connection's commands
-            command = [
-                *self.target.make_client_command(),
-                "--",
-                self.target.destination,
-                shell.LIST_OPEN_PORTS,
-            ]
-            done = subprocess.run(
-                command, stdin=subprocess.DEVNULL, capture_output=True, start_new_session=True
-            )
+            client = self.target.make_client_command()
+            done = run_ssh([*client, "--", self.target.destination, shell.LIST_OPEN_PORTS])
         if done.returncode == SSH_FAILED:
             raise self.target.make_login_error(done.stderr.decode(errors="replace"))
         return f":{port:04X} ".encode() in done.stdout

@@ -146,8 +146,7 @@ class SshTarget:
 
     def run_client(self, *flags: str) -> subprocess.CompletedProcess[bytes]:
         """Run ssh with flags that make it answer without a login."""
-        command = [*self.client, *flags, "--", self.destination]
-        return subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, start_new_session=True)
+        return run_ssh([*self.client, *flags, "--", self.destination])
 
     def has_users_master(self) -> bool:
         """Return whether the user's configuration leads to a connection that is open already."""
@@ -236,6 +235,13 @@ def parse_ssh_targets(
         named = re.sub("^~/", "./", python)
         parsed.append(SshTarget(client, parts["host"], folder, role, python=named, variables=variables or {}))
     return parsed
+
+
+def run_ssh(command: Sequence[str], timeout: float | None = None) -> subprocess.CompletedProcess[bytes]:
+    """Run ssh to its end, without input, and out of the reach of the terminal's Ctrl-C."""
+    return subprocess.run(
+        command, stdin=subprocess.DEVNULL, capture_output=True, start_new_session=True, timeout=timeout
+    )
 
 
 def start_client(command: Sequence[str]) -> subprocess.Popen[bytes]:
