@@ -20,8 +20,6 @@ from hf_decentral.utils.network import (
     get_local_address_for_host,
     join_host_port,
     list_listening_ports,
-    make_socket_ifname_vars,
-    read_nccl_setting,
     split_host_port,
 )
 
@@ -98,15 +96,6 @@ def choose_training_address(source_address: str) -> str:
     return get_socket_ifname_address() or next(
         iter(list_interface_addresses(find_interface(source_address) or "")), source_address
     )
-
-
-def make_default_socket_ifname_vars(address: str) -> dict[str, str]:
-    """Return the variables that bind gloo and NCCL to this address, except those that the user has set."""
-    interface = find_interface(address)
-    variables = make_socket_ifname_vars(interface) if interface else {}
-    if read_nccl_setting("NCCL_SOCKET_IFNAME"):
-        variables.pop("NCCL_SOCKET_IFNAME", None)
-    return {name: value for name, value in variables.items() if not os.environ.get(name)}
 
 
 def list_reachable_addresses() -> list[str]:

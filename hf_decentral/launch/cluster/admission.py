@@ -82,7 +82,7 @@ class MachineAdmitter:
 
     def _refuse_if_unfit(self, join: JoinRequest) -> bool:
         machine = join.machine
-        problems = find_mismatches(self._offer, self._first, machine)
+        problems = list(find_mismatches(self._offer, self._first, machine))
         is_direct = not (self._may_be_public or self._first.tunnelled)
         if is_direct and meet_in_public(choose_training_address(join.dialed), machine.address):
             problems.append(

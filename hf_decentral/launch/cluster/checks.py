@@ -82,13 +82,40 @@ def find_mismatch_and_link_errors(
 
 def find_mismatches(
     announcement: RunAnnouncement, first: MachineInfo, other: MachineInfo
-) -> list[DecentralizedError]:
-    """Return an error for each difference that keeps a machine from training with the first one."""
-    return [
-        *_find_device_mismatches(announcement, first, other),
-        *_find_script_and_version_mismatches(announcement, first, other),
-        *_find_setting_mismatches(announcement, first, other),
-    ]
+) -> Iterator[DecentralizedError]:
+    """Yield an error for each difference that keeps a machine from training with the first one."""
+    if bool(first.gpus) != bool(other.gpus):
+        has, lacks = (first, other) if first.gpus else (other, first)
+        advice = (
+            f"check the driver and torch's CUDA build on {lacks}, or train on CPUs: put "
+            f"CUDA_VISIBLE_DEVICES= before the command on {has}"
+        )
+        if lacks is first:
+            advice += "; with --setup --processes 0 the others train without this one"
+        yield LaunchError(
+            f"machine {has} has {format_count(len(has.gpus), 'GPU')} and {lacks} has none",
+            "all machines train on GPUs, or all on CPUs",
+            advice,
+        )
+    elif announcement.elastic and first.processes != other.processes:
+        yield LaunchError(
+            f"machine {other} has {format_count(other.processes, 'worker')} and "
+            f"{first} has {first.processes}",
+            "with --elastic all machines have equally many",
+            f"give --processes {min(first.processes, other.processes)} on every machine",
+        )
+    yield from _find_script_and_version_mismatches(announcement, first, other)
+    named = other.program.settings
+    for name in sorted({*named, *(announcement.settings.keys() & FILES)}):
+        if named.get(name) != announcement.settings.get(name):
+            there, here = (
+                f"{name}={s[name]}" if name in s else f"no {name}" for s in (named, announcement.settings)
+            )
+            yield MismatchError(
+                f"machine {other} has {escape_control_characters(there)}",
+                f"expected {escape_control_characters(here)}, as on {first}",
+                "use the line that the first machine prints, and unset other DECENTRAL_ variables",
+            )
 
 
 def combine_errors(errors: Sequence[DecentralizedError]) -> DecentralizedError:
@@ -123,31 +150,6 @@ def find_balance_flag_errors(balance: str, machines: Sequence[MachineInfo]) -> I
         assign_speeds_to_workers("--balance", parse_speeds("--balance", balance), hosts, advice)
     except SettingsError as error:
         yield error
-
-
-def _find_device_mismatches(
-    announcement: RunAnnouncement, first_machine: MachineInfo, other_machine: MachineInfo
-) -> Iterator[LaunchError]:
-    if bool(first_machine.gpus) != bool(other_machine.gpus):
-        has, lacks = (first_machine, other_machine) if first_machine.gpus else (other_machine, first_machine)
-        advice = (
-            f"check the driver and torch's CUDA build on {lacks}, or train on CPUs: put "
-            f"CUDA_VISIBLE_DEVICES= before the command on {has}"
-        )
-        if lacks is first_machine:
-            advice += "; with --setup --processes 0 the others train without this one"
-        yield LaunchError(
-            f"machine {has} has {format_count(len(has.gpus), 'GPU')} and {lacks} has none",
-            "all machines train on GPUs, or all on CPUs",
-            advice,
-        )
-    elif announcement.elastic and first_machine.processes != other_machine.processes:
-        yield LaunchError(
-            f"machine {other_machine} has {format_count(other_machine.processes, 'worker')} and "
-            f"{first_machine} has {first_machine.processes}",
-            "with --elastic all machines have equally many",
-            f"give --processes {min(first_machine.processes, other_machine.processes)} on every machine",
-        )
 
 
 def _find_script_and_version_mismatches(
@@ -219,22 +221,6 @@ def _describe_differing_argument(our_args: list[str], their_args: list[str]) -> 
     elif previous.startswith("-") and "=" not in previous:
         place = f"of {previous}"
     return "the same value", f"another value {place}"
-
-
-def _find_setting_mismatches(
-    announcement: RunAnnouncement, first_machine: MachineInfo, other_machine: MachineInfo
-) -> Iterator[MismatchError]:
-    named = other_machine.program.settings
-    for name in sorted({*named, *(announcement.settings.keys() & FILES)}):
-        if named.get(name) != announcement.settings.get(name):
-            there, here = (
-                f"{name}={s[name]}" if name in s else f"no {name}" for s in (named, announcement.settings)
-            )
-            yield MismatchError(
-                f"machine {other_machine} has {escape_control_characters(there)}",
-                f"expected {escape_control_characters(here)}, as on {first_machine}",
-                "use the line that the first machine prints, and unset other DECENTRAL_ variables",
-            )
 
 
 def _describe_nat(source: MachineInfo, target: MachineInfo, target_seen_as: str) -> str:

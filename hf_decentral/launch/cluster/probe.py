@@ -180,9 +180,14 @@ def _measure_round_trip_seconds(connection: socket.socket, size: int) -> float:
     sent = 0
     received = 0
     while received < size:
-        written, read = _send_and_receive(connection, size - sent)
-        sent = sent + written
-        received = received + read
+        senders = [connection] if sent < size else []
+        readable, writable, _ = select.select([connection], senders, [], CONNECT_SECONDS)
+        if not readable and not writable:
+            raise TimeoutError
+        if writable:
+            sent += connection.send(_ZEROS[: size - sent])
+        if readable:
+            received += len(_receive_some(connection, len(_ZEROS)))
     return time.perf_counter() - began
 
 
@@ -304,16 +309,6 @@ def _measure_rates(stream: _Stream, seconds: float, round_trip: float, growth: i
         8 * (end[1] - start[1]) / (end[0] - start[0]) if end != start else 0.0
         for start, end in pairwise(thirds)
     ]
-
-
-def _send_and_receive(connection: socket.socket, most: int) -> tuple[int, int]:
-    """Wait until some of ``most`` bytes can be sent or any have arrived, and return both numbers."""
-    senders = [connection] if most > 0 else []
-    readable, writable, _ = select.select([connection], senders, [], CONNECT_SECONDS)
-    if not readable and not writable:
-        raise TimeoutError
-    written = connection.send(_ZEROS[:most]) if writable else 0
-    return written, len(_receive_some(connection, len(_ZEROS))) if readable else 0
 
 
 def _count_lost_packets() -> int:

@@ -66,7 +66,10 @@ def wait_for_first_machine(
         signals.exit_if_signal_received()
 
 
-def _wait_for_store(session: LauncherSession, endpoint: Endpoint, signals: StopSignalRecorder) -> None:
+def wait_for_run_announcement(
+    session: LauncherSession, endpoint: Endpoint, signals: StopSignalRecorder
+) -> RunAnnouncement:
+    """Wait for the first machine's announcement of the run's size and settings, and return it."""
     while not session.log.has_answered and not session.log.broken:
         session.poll()
         signals.exit_if_signal_received()
@@ -76,13 +79,6 @@ def _wait_for_store(session: LauncherSession, endpoint: Endpoint, signals: StopS
                 "expected `hf-decentral launch --machines N` there",
                 f"check the address and the port; {_DNS_ADVICE}; or {LOWER_MTU}",
             )
-
-
-def wait_for_run_announcement(
-    session: LauncherSession, endpoint: Endpoint, signals: StopSignalRecorder
-) -> RunAnnouncement:
-    """Wait for the first machine's announcement of the run's size and settings, and return it."""
-    _wait_for_store(session, endpoint, signals)
     deadline = time.monotonic() + SILENT_BEFORE_TRAINING
     while session.state.offer is None:
         session.poll()

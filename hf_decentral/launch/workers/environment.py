@@ -7,7 +7,7 @@ import os
 import textwrap
 from collections.abc import Sequence
 
-from hf_decentral.launch.addresses import Endpoint, make_default_socket_ifname_vars
+from hf_decentral.launch.addresses import Endpoint
 from hf_decentral.launch.cluster import checks, nccl
 from hf_decentral.launch.cluster.bandwidth import DISTANT_SECONDS, is_worth_compressing
 from hf_decentral.launch.cluster.session import SharedRunState
@@ -15,7 +15,7 @@ from hf_decentral.launch.messages import ConnectionTestResult, MachineInfo, RunA
 from hf_decentral.launch.output import escape_control_characters, print_message
 from hf_decentral.utils.launched import LaunchInfo
 from hf_decentral.utils.nccl_errors import END_WITHOUT_RETURNING, ERROR_HANDLING_VARIABLE
-from hf_decentral.utils.network import make_socket_ifname_vars, read_nccl_setting
+from hf_decentral.utils.network import find_interface, make_socket_ifname_vars, read_nccl_setting
 
 
 def make_rank_variables(workers: Sequence[int], machine: int, store: Endpoint) -> list[dict[str, str]]:
@@ -72,7 +72,11 @@ def make_network_variables(me: MachineInfo, machines: Sequence[MachineInfo]) -> 
     """Return the variables that keep gloo and NCCL on the network that was checked."""
     if me.tunnelled:
         return make_socket_ifname_vars("lo") | {"NCCL_NET": "Socket"}
-    variables = make_default_socket_ifname_vars(me.address)
+    interface = find_interface(me.address)
+    defaults = make_socket_ifname_vars(interface) if interface else {}
+    variables = {name: value for name, value in defaults.items() if not os.environ.get(name)}
+    if read_nccl_setting("NCCL_SOCKET_IFNAME"):  # the user may also have set it in nccl.conf
+        variables.pop("NCCL_SOCKET_IFNAME", None)
     # The interface selects only NCCL's sockets: it sends data over any active RDMA port, reachable or not.
     is_chosen = read_nccl_setting("NCCL_NET") or read_nccl_setting("NCCL_IB_HCA")
     if me.gpus and len(machines) > 1 and not is_chosen and not all(machine.rdma for machine in machines):
