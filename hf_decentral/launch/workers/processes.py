@@ -22,6 +22,7 @@ from pathlib import Path
 
 import psutil
 
+from hf_decentral.job.checkpoint.rescue import is_running
 from hf_decentral.launch import guard
 from hf_decentral.script_patches.failure import CONSEQUENCE_FILE, PERMANENT_FILE
 from hf_decentral.utils.launched import FOLDER_VARIABLE
@@ -35,12 +36,6 @@ _ERROR_START = re.compile(r"Traceback \(most recent call last\):$|^\w+ \(worker 
 _RUNNER_FRAME = re.compile(
     r'^  File "(<frozen runpy>|.*/hf_decentral/(run|script_patches/__init__)\.py)".*\n(    .*\n)*', re.M
 )
-
-
-def _is_alive(process: psutil.Process) -> bool:
-    with suppress(psutil.Error):
-        return bool(process.status() != psutil.STATUS_ZOMBIE)
-    return False
 
 
 @dataclass(frozen=True)
@@ -150,7 +145,7 @@ class LocalWorkerProcesses:
             with suppress(psutil.Error):
                 process.kill()
         deadline = time.monotonic() + _RELEASE_SECONDS
-        while any(map(_is_alive, family)) and time.monotonic() < deadline:
+        while any(is_running(process.pid) for process in family) and time.monotonic() < deadline:
             time.sleep(0.02)
         os.close(self._lock)
         self._temporary.cleanup()
