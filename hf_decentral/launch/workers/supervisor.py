@@ -66,25 +66,6 @@ def get_signal_from_exit_status(exit_info: ProcessExitInfo) -> int:
     return exit_info.status - 128 if exit_info.status - 128 in STOP_SIGNALS else 0
 
 
-def _has_handled_signal(end: ProcessExitInfo) -> bool:
-    return bool(get_signal_from_exit_status(end)) or not end.status
-
-
-def _record_if_saved(exits: list[ProcessExitInfo]) -> None:
-    """Note in a remote run's record that the stop has cut no file short."""
-    run = find_current_run()
-    if run and all(map(_has_handled_signal, exits)):
-        run.mark_saved()
-
-
-def _describe_stop_by_signal(stop: StopSignalNotice, exits: list[ProcessExitInfo]) -> str:
-    verdict = f"The run was stopped by {signal.Signals(stop.signal).name}."
-    # Python turns SIGINT into an exception, for which hf_decentral.run prints the same warning.
-    if any(map(_has_handled_signal, exits)):
-        return verdict
-    return f"{verdict} The script did not handle the signal: expect no new checkpoint."
-
-
 class WorkerSupervisor:
     """Runs this machine's workers until all machines are done, a signal stops them, or one fails."""
 
@@ -127,13 +108,7 @@ class WorkerSupervisor:
             self._announce_worker_exits(workers)
             self._warn_of_early_exit()
             if self._stop and state.done >= state.machines.keys():
-                verdict = _describe_stop_by_signal(self._stop, workers.poll())
-                _record_if_saved(workers.poll())
-                saved = self._rescue.kill_workers_and_commit()
-                if saved.path and saved.call and not self._options.join:
-                    line = format_resume_command(saved.path, saved.call, self._offer, self._options)
-                    verdict += f" To resume:\n\n    {line}\n"
-                return 128 + self._stop.signal, verdict
+                return 128 + self._stop.signal, self._finish_stopped_run(workers, self._stop)
             if state.done >= state.machines.keys():
                 return 0, "The run has finished on all machines."
             if self._signals.kill_requested:
@@ -145,6 +120,22 @@ class WorkerSupervisor:
                 return FAILED, f"The workers were killed {seconds:g} s after the signal; see --save-timeout."
             if state.failures or self._own or self._describe_lost_machine():
                 return FAILED, self._abort_run(workers)
+
+    def _finish_stopped_run(self, workers: LocalWorkerProcesses, stop: StopSignalNotice) -> str:
+        """Name the checkpoint that the workers have saved after a signal, and return how to resume."""
+        verdict = f"The run was stopped by {signal.Signals(stop.signal).name}."
+        # Python turns SIGINT into an exception, for which hf_decentral.run prints the same warning.
+        handled = [get_signal_from_exit_status(end) or not end.status for end in workers.poll()]
+        if not any(handled):
+            verdict += " The script did not handle the signal: expect no new checkpoint."
+        run = find_current_run()
+        if run and all(handled):  # the stop has cut no file short
+            run.mark_saved()
+        saved = self._rescue.kill_workers_and_commit()
+        if saved.path and saved.call and not self._options.join:
+            line = format_resume_command(saved.path, saved.call, self._offer, self._options)
+            verdict += f" To resume:\n\n    {line}\n"
+        return verdict
 
     def _forward_stop_signals(self, workers: LocalWorkerProcesses) -> None:
         if self._stop:
@@ -223,10 +214,6 @@ class WorkerSupervisor:
             (f"Machine {self._state.machines[key]} was lost: {why}." for key, why in lost.items()), ""
         )
 
-    def _has_connection_ended(self) -> bool:
-        """Return whether a machine was lost in a way that no longer timeout would have prevented."""
-        return not {LAUNCHER_ENDED, SSH_ENDED}.isdisjoint(self._find_lost_machines(math.inf).values())
-
     def _abort_run(self, workers: LocalWorkerProcesses) -> str:
         """Stop this machine's workers after a failure, and return a message with its most likely cause."""
         state = self._state
@@ -251,9 +238,11 @@ class WorkerSupervisor:
         loss = self._describe_lost_machine()
         # A launcher that was killed takes its workers along, long before its silence reaches the limit.
         verdict = describe_failure(session, cause or failures[0]) if cause or not loss else loss
+        # No longer timeout would have prevented these two.
+        has_ended = {LAUNCHER_ENDED, SSH_ENDED}.intersection(self._find_lost_machines(math.inf).values())
         if state.successes and not cause and not loss:
             verdict += f"\n{self._describe_first_clean_exit()} while the others still needed it."
-        elif not cause and not self._stop and not self._has_connection_ended():
+        elif not cause and not self._stop and not has_ended:
             verdict += "\nTo wait longer for a silent machine, give --set comm_timeout=SECONDS."
         if cause and cause.is_after_training and cause.sender != self._offer.sender:
             verdict += "\nOnly the first machine has the files that rank 0 alone saves."
