@@ -14,13 +14,7 @@ from torch import Tensor, nn
 from hf_decentral import topology
 from hf_decentral.errors import LeftBehind, ParameterError
 from hf_decentral.job.elastic.buffers import PersistentBuffers
-from hf_decentral.job.elastic.group import (
-    GroupBrokenError,
-    HostGroup,
-    Job,
-    MessageTag,
-    choose_unquantized_chunk_size,
-)
+from hf_decentral.job.elastic.group import GroupBrokenError, HostGroup, Job, MessageTag
 from hf_decentral.job.elastic.handler import ElasticHandler
 from hf_decentral.job.elastic.names import describe_host
 from hf_decentral.rounds import Round
@@ -156,12 +150,10 @@ class ElasticGossip(ElasticHandler):
         def attempt() -> Tensor:
             if membership.group is not first_group:  # the failed attempt's error refers to its copy
                 gc.collect()
-            group = membership.group
+            hosts = membership.group.size
             flat = _flatten([*params, params[0].new_ones(1)])
-            chunks = torch.split(
-                flat if finite else flat.zero_(), choose_unquantized_chunk_size(flat, group.size)
-            )
-            membership.average_(*chunks)
+            size = choose_chunk_size(len(flat), flat.is_cpu) // hosts * hosts  # a multiple needs no padding
+            membership.average_(*torch.split(flat if finite else flat.zero_(), size))
             return flat[:-1].div_(float(flat[-1]))
 
         for p, mean in _split_into_param_shapes(membership.run_collective_with_retry(attempt), params):

@@ -21,7 +21,6 @@ from torch._C._distributed_c10d import PrefixStore, ProcessGroupGloo, TCPStore
 
 from hf_decentral.errors import LaunchError
 from hf_decentral.job.checkpoint.preemption import Preempted
-from hf_decentral.sync.codecs.gradients.tiles import choose_chunk_size
 from hf_decentral.sync.transport import tunnel
 from hf_decentral.sync.transport.background import BackgroundThread
 from hf_decentral.sync.transport.collectives import (
@@ -100,30 +99,6 @@ def _translate_gloo_errors() -> Iterator[None]:
         yield
     except RuntimeError as error:
         raise GroupBrokenError(summarize_distributed_error(error)) from None
-
-
-def _start_background_job(thread: BackgroundThread, work: Callable[[], Any], like: Tensor | None) -> Job:
-    """Run ``work`` on a background thread, and return a function that waits for its result.
-
-    If ``work`` raises GroupBrokenError, only the message is stored for the waiting function to raise, since
-    the traceback would keep large buffers alive.
-    """
-
-    def attempt() -> tuple[Any, str | None]:
-        try:
-            return work(), None
-        except GroupBrokenError as error:
-            return None, str(error)
-
-    outcome = thread.submit_for(like, attempt, lane=0)
-
-    def result(timeout: float | None = None) -> Any:
-        value, cause = outcome(timeout)
-        if cause is not None:
-            raise GroupBrokenError(cause)
-        return value
-
-    return result
 
 
 class _GroupWaiter:
@@ -223,8 +198,26 @@ class HostGroup:
         return wait
 
     def run_in_background(self, work: Callable[[], Any], like: Tensor | None = None) -> Job:
-        """Queue ``work`` for the device of ``like``, and return a function that waits for it."""
-        return _start_background_job(self._thread, work, like)
+        """Queue ``work`` for the device of ``like``, and return a function that waits for it.
+
+        Of a GroupBrokenError only the message is kept, since its traceback would keep large buffers alive.
+        """
+
+        def attempt() -> tuple[Any, str | None]:
+            try:
+                return work(), None
+            except GroupBrokenError as error:
+                return None, str(error)
+
+        outcome = self._thread.submit_for(like, attempt, lane=0)
+
+        def result(timeout: float | None = None) -> Any:
+            value, cause = outcome(timeout)
+            if cause is not None:
+                raise GroupBrokenError(cause)
+            return value
+
+        return result
 
     def _get_link(self) -> Link:
         if (link := self._link) is None:
@@ -253,10 +246,10 @@ class HostGroup:
                     raise GroupBrokenError("the group was closed")
                 works.pop(0).wait(timedelta(seconds=timeout or self._timeout))
 
-    def barrier(self, tag: MessageTag = MessageTag.BARRIER, timeout: float | None = None) -> None:
+    def barrier(self, tag: MessageTag = MessageTag.BARRIER) -> None:
         """Block until all members have called this. Takes half a round trip."""
         inbox, outbox = ([(peer, torch.zeros(1, dtype=torch.uint8)) for peer in self.peers] for _ in range(2))
-        self.wait_for_works(self.post_sends_and_receives(tag, inbox, outbox, recurs=True), timeout)
+        self.wait_for_works(self.post_sends_and_receives(tag, inbox, outbox, recurs=True))
 
     def start_all_gather(self, tensor: Tensor) -> Job:
         """Start to gather a small CPU tensor; return a function that waits for all, stacked by rank."""
@@ -320,13 +313,6 @@ class HostGroup:
         if link is not None:
             link.abort()
         self._thread = BackgroundThread()
-
-
-def choose_unquantized_chunk_size(values: Tensor, hosts: int) -> int:
-    """Return the elements per chunk of an unquantized All-Reduce: a multiple of ``hosts``, to avoid
-    padding.
-    """
-    return choose_chunk_size(len(values), values.is_cpu) // hosts * hosts
 
 
 def iter_scatter_gather_for_mean(values: Tensor, hosts: int) -> Steps:
