@@ -25,7 +25,7 @@ from typing import Any
 
 import torch
 
-from hf_decentral.errors import DecentralizedError, LaunchError, LeftBehind
+from hf_decentral.errors import DecentralizedError, LaunchError, LeftBehind, PeerLost
 from hf_decentral.job.checkpoint.preemption import Preempted
 from hf_decentral.job.elastic import notices, transfer
 from hf_decentral.job.elastic.config import ElasticConfig, has_run_finished, is_majority, report_run_started
@@ -301,7 +301,15 @@ class HostMembership:
             outlasts = is_majority([self.config.slot], self.config.slots)  # and then trains on alone
             if self._attempts >= (_ENDING_ATTEMPTS if self.ending else _ATTEMPTS + outlasts):
                 self.on_lost_majority()
-                raise notices.make_failed_exchanges_error(plan, self.status, self._attempts, cause)
+                hosts = ", ".join(f"{describe_host(host.slot)} at {host.store}" for host in plan.members)
+                raise PeerLost(
+                    f"step {self.status.step} failed {self._attempts} times among live hosts ({hosts}): "
+                    f"{cause}",
+                    "hosts reach each other at these addresses, make the same calls, and meet the deadline",
+                    "check firewalls and GLOO_SOCKET_IFNAME, or raise comm_timeout",
+                    tuple(host.slot for host in plan.members if host.slot != self.config.slot),
+                    self.status.step,
+                )
             try:
                 self._connect_planned_group(plan)
                 break
@@ -348,14 +356,27 @@ class HostMembership:
             hosts = self._monitor.list_live_hosts()
             if has_run_finished() and not has_majority(hosts) and not self.ending:
                 if self.config.slot == 0:
-                    raise notices.make_missed_end_error(self.config, self.status.step)
+                    raise PeerLost(
+                        f"the run has finished without {describe_host(0)}",
+                        "a machine gets the final model if it is back by the last step",
+                        "copy the model from the output folder of the next machine",
+                        (0,),
+                        self.status.step,
+                    )
                 raise RunFinished
             waited = time.monotonic() - start_time
             if not has_saved and (not has_majority(hosts) or waited > self.patience):
                 has_saved = True
                 self.on_lost_majority()
             if waited > self.patience:
-                raise notices.make_no_majority_error(self.config, hosts, self.status.step, self.patience)
+                raise PeerLost(
+                    f"{describe_host(self.config.slot)} has waited {self.patience:g} s for "
+                    f"{notices.describe_wait(self.config, hosts)}",
+                    "expected more than half of the hosts, or the half that has trained with the first one",
+                    "start them, unless the run has ended; join_timeout sets how long to wait",
+                    tuple(sorted(set(range(self.config.slots)) - {host.slot for host in hosts})),
+                    self.status.step,
+                )
             if waited > report_at:
                 notices.announce(f"Waiting for {notices.describe_wait(self.config, hosts)}.")
                 report_at *= 2

@@ -7,7 +7,6 @@ from collections.abc import Mapping, Sequence
 
 from torch import Tensor
 
-from hf_decentral.errors import PeerLost
 from hf_decentral.job.elastic.config import ElasticConfig
 from hf_decentral.job.elastic.names import describe_host, describe_hosts, describe_lighthouse
 from hf_decentral.job.elastic.quorum import HostStatus, NextGroupPlan, has_majority
@@ -91,39 +90,3 @@ def describe_wait(config: ElasticConfig, hosts: Sequence[HostStatus]) -> str:
         return f"{describe_hosts(absent)}; the others start after {config.comm_timeout:g} s"
     busy = [host.slot for host in hosts if not host.request and host.slot != config.slot]
     return describe_hosts(busy) if busy else "the other hosts"
-
-
-def make_no_majority_error(
-    config: ElasticConfig, hosts: Sequence[HostStatus], step: int, seconds: float
-) -> PeerLost:
-    """Return the error of a host that has waited in vain for a group."""
-    return PeerLost(
-        f"{describe_host(config.slot)} has waited {seconds:g} s for {describe_wait(config, hosts)}",
-        "expected more than half of the hosts, or the half that has trained with the first one",
-        "start them, unless the run has ended; join_timeout sets how long to wait",
-        tuple(sorted(set(range(config.slots)) - {host.slot for host in hosts})),
-        step,
-    )
-
-
-def make_failed_exchanges_error(plan: NextGroupPlan, own: HostStatus, attempts: int, cause: str) -> PeerLost:
-    """Return the error of a host whose exchanges keep failing though all members are alive."""
-    hosts = ", ".join(f"{describe_host(host.slot)} at {host.store}" for host in plan.members)
-    return PeerLost(
-        f"step {own.step} failed {attempts} times among live hosts ({hosts}): {cause}",
-        "hosts reach each other at these addresses, make the same calls, and meet the deadline",
-        "check firewalls and GLOO_SOCKET_IFNAME, or raise comm_timeout",
-        tuple(host.slot for host in plan.members if host.slot != own.slot),
-        own.step,
-    )
-
-
-def make_missed_end_error(config: ElasticConfig, step: int) -> PeerLost:
-    """Return the error of a first machine that has not come back in time for the final model."""
-    return PeerLost(
-        f"the run has finished without {describe_host(config.slot)}",
-        "a machine gets the final model if it is back by the last step",
-        "copy the model from the output folder of the next machine",
-        (config.slot,),
-        step,
-    )
