@@ -16,7 +16,6 @@ from torch.amp.grad_scaler import GradScaler
 from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral.errors import ParameterError
-from hf_decentral.job.elastic.buffers import PersistentBuffers
 from hf_decentral.job.elastic.gradient_mean import (
     GradientAverager,
     ScalarsSentWithGradients,
@@ -25,6 +24,7 @@ from hf_decentral.job.elastic.gradient_mean import (
 from hf_decentral.job.elastic.group import GroupBrokenError, MessageTag
 from hf_decentral.job.elastic.handler import ElasticHandler
 from hf_decentral.job.elastic.names import describe_host, describe_hosts, get_elastic_flag
+from hf_decentral.job.elastic.state import PersistentBuffers
 from hf_decentral.sync.allreduce.mean import decode_choice
 from hf_decentral.sync.handlers.parts.checkpoints import CheckpointSupport
 from hf_decentral.sync.replicas import replicas

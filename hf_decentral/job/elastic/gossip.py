@@ -13,10 +13,10 @@ from torch import Tensor, nn
 
 from hf_decentral import topology
 from hf_decentral.errors import LeftBehind, ParameterError
-from hf_decentral.job.elastic.buffers import PersistentBuffers
 from hf_decentral.job.elastic.group import GroupBrokenError, HostGroup, Job, MessageTag
 from hf_decentral.job.elastic.handler import ElasticHandler
 from hf_decentral.job.elastic.names import describe_host
+from hf_decentral.job.elastic.state import PersistentBuffers
 from hf_decentral.rounds import Round
 from hf_decentral.sync.codecs.gradients.tiles import choose_chunk_size
 from hf_decentral.sync.transport.link.staging import allocate_on_host
