@@ -271,6 +271,7 @@ def decode(line: bytes) -> Message | None:
 
     try:
         ((name, content),) = json.loads(line).items()
-        return TypeAdapter(_KINDS[name]).validate_python(content)
+        message: Message = TypeAdapter(_KINDS[name]).validate_python(content)
     except (AttributeError, KeyError, RecursionError, TypeError, ValueError):
         return None
+    return message
