@@ -18,9 +18,9 @@ from hf_decentral.launch.remote.agent.runs import RunStatus
 from hf_decentral.launch.remote.launch_folder import LaunchFolder
 from hf_decentral.launch.remote.machine import RemoteMachine
 from hf_decentral.launch.sync.download.fetching import Download, exclude_other_downloads
+from hf_decentral.launch.sync.download.installing import delete_rotated_checkpoints
 from hf_decentral.launch.sync.download.outputs import EVENTS_NAME, OutputFolders
 from hf_decentral.launch.sync.download.placement import Placement
-from hf_decentral.launch.sync.download.rotation import delete_rotated_checkpoints
 
 _EXIT_SECONDS = 15.0  # the other machines' launchers end shortly after the first
 

@@ -1,20 +1,23 @@
-"""Move verified files to their places, and keep whatever stood there."""
+"""Move verified files to their places, keep whatever stood there, and apply the limit on checkpoints."""
 
 from __future__ import annotations
 
 import os
 import shutil
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from hf_decentral.job.checkpoint.folder import is_checkpoint_complete
+from hf_decentral.job.checkpoint.position import read_state_entry
 from hf_decentral.launch.output import print_message
 from hf_decentral.launch.remote.agent.files import hash_files, read_stamp
-from hf_decentral.launch.remote.agent.results import RemoteFile
+from hf_decentral.launch.remote.agent.results import CHECKPOINT_NAME, Output, RemoteFile
 from hf_decentral.launch.remote.launch_folder import LaunchFolder
+from hf_decentral.launch.remote.machine import RemoteMachine
 from hf_decentral.launch.sync.download.outputs import EVENTS_NAME
 from hf_decentral.launch.sync.download.placement import Placement, Transfer, nest
+from hf_decentral.launch.sync.upload.inputs import list_checkpoints, read_time_of_save
 
 INCOMING = ".hf-decentral-incoming"
 
@@ -81,6 +84,35 @@ class FileInstaller:
             kept.parent.mkdir(parents=True, exist_ok=True)
             shutil.move(path, kept)
         path.parent.mkdir(parents=True, exist_ok=True)
+
+
+def delete_rotated_checkpoints(
+    machine: RemoteMachine, outputs: Sequence[Output], placement: Placement, stamps: Mapping[str, list[int]]
+) -> None:
+    """Apply each output folder's limit. Call it only when all later checkpoints are here whole.
+
+    A checkpoint may also vanish from a remote machine because its user frees the disk. So its absence alone
+    deletes nothing: the script must have declared a limit, and the local folder must exceed that.
+
+    Args:
+        stamps: the files that this run has downloaded, or resumed from. No others are deleted.
+    """
+    for output in outputs:
+        if not output.keep:
+            continue
+        for folder in (Path(output.path), placement.locate_aside(Path(output.path))):
+            named = (path for path in list_checkpoints(str(folder)) if CHECKPOINT_NAME.fullmatch(path.name))
+            of_run = sorted((path for path in named if is_unchanged(path, stamps)), key=read_time_of_save)
+            surplus = len(of_run) - max(1, output.keep)
+            if surplus <= 0:
+                continue
+            best = Path(str(read_state_entry(of_run[-1], "best_model_checkpoint"))).name
+            older = {
+                str(output.path / path.relative_to(folder)): path for path in of_run[:-1] if path.name != best
+            }
+            absent = machine.list_absent(list(older))
+            for path in [path for name, path in older.items() if name in absent][:surplus]:
+                shutil.rmtree(path, ignore_errors=True)
 
 
 def is_unchanged(folder: Path, stamps: Mapping[str, list[int]]) -> bool:
