@@ -436,10 +436,15 @@ class HostMembership:
 
     def _transfer_state(self, plan: NextGroupPlan, own_status: HostStatus) -> None:
         began = self._waiting_since = time.monotonic()
-        channel = transfer.InterHostChannel(self.group, self._wait_for_transfer_job, self.config.comm_timeout)
+        ranks = [plan.members.index(host) for host in plan.joiners]
+        is_donor = own_status is plan.donor
+        idle_ranks = [rank for rank in self.group.peers if rank not in ranks] if is_donor else []
+        channel = transfer.InterHostChannel(
+            self.group, self._wait_for_transfer_job, self.config.comm_timeout, idle_ranks
+        )
         try:
-            if own_status is plan.donor:
-                self._send_state(plan)
+            if is_donor:
+                self._send_state(plan, channel, ranks)
             elif own_status in plan.joiners:
                 self._receive_state(plan, channel)
             else:
@@ -452,12 +457,7 @@ class HostMembership:
             _raise_if_sigterm_received()  # each wait may be too short for _wait_for_job to look
         self._wait_for_job(job)
 
-    def _send_state(self, plan: NextGroupPlan) -> None:
-        ranks = [plan.members.index(host) for host in plan.joiners]
-        idle_ranks = [rank for rank in self.group.peers if rank not in ranks]
-        channel = transfer.InterHostChannel(
-            self.group, self._wait_for_transfer_job, self.config.comm_timeout, idle_ranks
-        )
+    def _send_state(self, plan: NextGroupPlan, channel: transfer.InterHostChannel, ranks: list[int]) -> None:
         slots = describe_hosts(host.slot for host in plan.joiners)
         logger.debug(
             "Sending the state of step %d to %s.", plan.donor.step, slots, extra={"event": "sending"}
