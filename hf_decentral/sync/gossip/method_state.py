@@ -14,7 +14,7 @@ from torch import Tensor
 from hf_decentral.errors import checkpoint_mismatch_error
 from hf_decentral.sync.codecs.base import SMALL_BUCKET_BYTES
 from hf_decentral.sync.gossip.averaging import State
-from hf_decentral.sync.gossip.averaging.base import GossipPlan, make_complex_parameters_error
+from hf_decentral.sync.gossip.averaging.base import GossipPlan
 from hf_decentral.sync.gossip.averaging.vectors import get_state_dtype
 from hf_decentral.sync.gossip.bucket import Bucket, ParameterBuckets
 from hf_decentral.sync.replicas.parameters import to_local
@@ -65,12 +65,7 @@ class PerBucketAveragingStates:
 
         Raises:
             MismatchError: the loaded state belongs to other parameters or to another topology.
-            SettingsError: the parameters are complex, and the method needs real ones.
         """
-        plans = [self._plan.get_plan_for_averaging_rule(bucket.rule) for bucket in buckets]
-        for plan, bucket in zip(plans, buckets, strict=True):
-            if plan.method.rejects_complex_parameters and bucket.dtype.is_complex:
-                raise make_complex_parameters_error()
         if self.stateless:
             self.states = [State() for _ in buckets]
             return
@@ -81,6 +76,7 @@ class PerBucketAveragingStates:
         if not is_loaded:
             self.states = [State() for _ in buckets]
 
+        plans = [self._plan.get_plan_for_averaging_rule(bucket.rule) for bucket in buckets]
         self._choose_offloaded_states(plans, buckets)
         for plan, bucket, state in zip(plans, buckets, self.states, strict=True):
             self._prepare_state(plan, bucket, state)

@@ -17,7 +17,7 @@ from torch.optim import Optimizer
 
 from hf_decentral.errors import LaunchError, ParameterError, PeerLost
 from hf_decentral.sync.gossip import consensus, stopping
-from hf_decentral.sync.gossip.averaging.base import GossipPlan
+from hf_decentral.sync.gossip.averaging.base import GossipPlan, make_complex_parameters_error
 from hf_decentral.sync.gossip.bucket import BucketTransfer, ParameterBuckets
 from hf_decentral.sync.gossip.deferral import AverageDeferral
 from hf_decentral.sync.gossip.exchange import WeightExchange
@@ -203,6 +203,7 @@ class GossipStep:
 
         Raises:
             ParameterError, MismatchError: a parameter cannot be exchanged, or the workers disagree.
+            SettingsError: a parameter is complex, and its averaging method needs real ones.
         """
         transport = self.transport
         old_buckets = self.buckets
@@ -227,6 +228,10 @@ class GossipStep:
             buckets = ParameterBuckets(
                 params, stacked_workers, self.plan.bucket_mb, len(transport.shard_group)
             )
+        for bucket in buckets:
+            method = self.plan.get_plan_for_averaging_rule(bucket.rule).method
+            if method.rejects_complex_parameters and bucket.dtype.is_complex:
+                raise make_complex_parameters_error()
         self.exchange.fit_state_to_new_buckets(buckets, replaces_others=old_buckets is not None)
         if old_buckets is not None:
             self.slices.copy_to_model()

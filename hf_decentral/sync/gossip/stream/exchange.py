@@ -23,7 +23,7 @@ from hf_decentral.migrations import tensors as migrations
 from hf_decentral.rounds import Round
 from hf_decentral.sync.gossip import consensus, stopping
 from hf_decentral.sync.gossip.averaging import build, is_stream
-from hf_decentral.sync.gossip.averaging.base import StreamSchedule, make_complex_parameters_error
+from hf_decentral.sync.gossip.averaging.base import StreamSchedule
 from hf_decentral.sync.gossip.bucket import BucketTransfer, ParameterBuckets
 from hf_decentral.sync.gossip.exchange import WeightExchange
 from hf_decentral.sync.gossip.step import GossipStep
@@ -182,13 +182,7 @@ class Stream(WeightExchange):
         return self._gossip.rebuild_buckets_if_stale()
 
     def fit_state_to_new_buckets(self, buckets: ParameterBuckets, replaces_others: bool) -> None:
-        """Rebuild the shared model for the parameters of new buckets.
-
-        Raises:
-            SettingsError: they are complex.
-        """
-        if any(bucket.dtype.is_complex for bucket in buckets):
-            raise make_complex_parameters_error()
+        """Rebuild the shared model for the parameters of new buckets."""
         if self.model is not None:
             self._rebuild(buckets.list_deduplicated_params())
 
