@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import logging
-import zlib
 from collections.abc import Sequence
 from functools import cache
 from typing import Any
 
-import torch
 from torch import Tensor
 
 from hf_decentral.errors import checkpoint_mismatch_error
@@ -17,7 +15,7 @@ from hf_decentral.sync.gossip.averaging import State
 from hf_decentral.sync.gossip.averaging.base import GossipPlan
 from hf_decentral.sync.gossip.averaging.vectors import get_state_dtype
 from hf_decentral.sync.gossip.bucket import Bucket, ParameterBuckets
-from hf_decentral.sync.replicas.parameters import to_local
+from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
 from hf_decentral.sync.transport.pinned import PinnedTensor, has_free_host_memory
 from hf_decentral.topology.traffic import count_mean_model_copies_sent
 from hf_decentral.utils.log import format_with_unit
@@ -219,14 +217,14 @@ class LoadStateDictDetector:
 
     def __init__(self, restored: list[int] | None = None) -> None:
         self._replaced_before_save = restored
-        self._checksums_before_load: list[tuple[Bucket, int]] = []
+        self._checksums_before_load: list[tuple[Bucket, list[int]]] = []
 
     def record_checksums(self, buckets: Sequence[Bucket]) -> None:
         """Record a checksum of each parameter bucket before ``model.load_state_dict``, to detect afterwards
         which ones it changed.
         """
         if self._replaced_before_save is None and not self._checksums_before_load:
-            self._checksums_before_load = [(bucket, _compute_checksum(bucket)) for bucket in buckets]
+            self._checksums_before_load = [(bucket, _compute_checksums(bucket)) for bucket in buckets]
 
     def find_replaced_buckets(self) -> list[int]:
         """Return the indices of the buckets whose weights ``model.load_state_dict`` has changed since their
@@ -236,15 +234,10 @@ class LoadStateDictDetector:
             return self._replaced_before_save
         return [
             index
-            for index, (bucket, checksum) in enumerate(self._checksums_before_load)
-            if _compute_checksum(bucket) != checksum
+            for index, (bucket, checksums) in enumerate(self._checksums_before_load)
+            if _compute_checksums(bucket) != checksums
         ]
 
 
-def _compute_checksum(bucket: Bucket) -> int:
-    checksum = 0
-    for tied in bucket.tied_groups:
-        values = to_local(tied[0]).detach().cpu().contiguous().view(-1)
-        if values.numel():
-            checksum = zlib.crc32(values.view(torch.uint8).numpy().data, checksum)
-    return checksum
+def _compute_checksums(bucket: Bucket) -> list[int]:
+    return [compute_tensor_checksum(tied[0]) for tied in bucket.tied_groups]
