@@ -18,7 +18,7 @@ from hf_decentral.sync.gossip.bucket import Bucket, ParameterBuckets
 from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
 from hf_decentral.sync.transport.pinned import PinnedTensor, has_free_host_memory
 from hf_decentral.topology.traffic import count_mean_model_copies_sent
-from hf_decentral.utils.log import format_with_unit
+from hf_decentral.utils.log import format_with_unit, warn_once
 
 logger = logging.getLogger(__name__)
 
@@ -173,22 +173,12 @@ def _warn_if_compression_sends_more(plan: GossipPlan, buckets: Sequence[tuple[Bu
     compressed = message_bytes * count_mean_model_copies_sent(plan.topology, active_rounds, compressed=True)
     plain = parameter_bytes * count_mean_model_copies_sent(plan.topology, active_rounds)
     if compressed > plain:
-        _log_compression_overhead(plan.averaging, plan.topology.name, compressed / 1e6, plain / 1e6)
-
-
-@cache
-def _log_compression_overhead(
-    averaging: str, topology: str, compressed_mb: float, uncompressed_mb: float
-) -> None:
-    logger.warning(
-        "averaging %r with topology %r sends %.3g MB per worker and round, where 'plain' would send %.3g MB: "
-        "compressed messages cannot be summed in transit, so a worker sends one to each neighbour. Use "
-        "averaging 'plain', or a topology with fewer neighbours, such as 'one_peer_exponential'.",
-        averaging,
-        topology,
-        compressed_mb,
-        uncompressed_mb,
-    )
+        warn_once(
+            f"averaging {plan.averaging!r} with topology {plan.topology.name!r} sends {compressed / 1e6:.3g} "
+            f"MB per worker and round, where 'plain' would send {plain / 1e6:.3g} MB: compressed messages "
+            "cannot be summed in transit, so a worker sends one to each neighbour. Use averaging 'plain', or "
+            "a topology with fewer neighbours, such as 'one_peer_exponential'."
+        )
 
 
 def _check_and_move_loaded_tensor(flat_params: Tensor, tensor: Tensor) -> Tensor:

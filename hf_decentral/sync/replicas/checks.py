@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Sequence
-from functools import cache
 from itertools import pairwise
 
 import torch
@@ -13,8 +11,7 @@ from torch import Tensor, nn
 
 from hf_decentral.errors import ParameterError
 from hf_decentral.sync.replicas.parameters import is_dtensor, to_local
-
-logger = logging.getLogger(__name__)
+from hf_decentral.utils.log import warn_once
 
 Describe = Callable[[Tensor], str]
 """Returns a parameter's name for error messages."""
@@ -151,15 +148,9 @@ def check_sharded_model(
                 "make it with sparse=False, or leave it out with fully_shard(..., ignored_params=...)",
             )
     if dist.get_rank() == 0 and not any(map(is_dtensor, trained_params)):
-        _warn_not_sharded(len(shard_group))
-
-
-@cache
-def _warn_not_sharded(processes: int) -> None:
-    logger.warning(
-        "no parameter is sharded, so that each of the %d processes of a worker sends the whole model, and "
-        "DistributedDataParallel(model, process_group=mesh['shard'].get_group()) must average its gradients. "
-        "fully_shard(model, mesh=mesh['shard'], reshard_after_forward=False) trains the same, and each "
-        "process sends its part.",
-        processes,
-    )
+        warn_once(
+            f"no parameter is sharded, so that each of the {len(shard_group)} processes of a worker sends "
+            "the whole model, and DistributedDataParallel(model, process_group=mesh['shard'].get_group()) "
+            "must average its gradients. fully_shard(model, mesh=mesh['shard'], reshard_after_forward=False) "
+            "trains the same, and each process sends its part."
+        )
