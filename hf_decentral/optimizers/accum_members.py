@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import Any, NamedTuple, cast
 
 from torch import Tensor
@@ -17,7 +17,7 @@ from hf_decentral.optimizers.accum_rule import (
     get_averaging_key,
     get_kernel_device,
 )
-from hf_decentral.sync.gossip.bucket import count_padded_elements
+from hf_decentral.sync.gossip.bucket import count_padded_elements, group_up_to_size
 from hf_decentral.sync.replicas.deferred import Averages, DeferredAverage
 
 MAX_ELEMENTS = {"cpu": 1 << 12, "cuda": 1 << 20}
@@ -54,7 +54,9 @@ def choose_pack_members(
                     packs.append((run, list(map(_get_bucket_offset, run))))
                 else:
                     scattered += run
-        packs += [(members, []) for members in _split_to_fit_scratch_buffer(scattered)]
+        capacity = _get_scratch_capacity_in_elements(candidates[0].parameter)
+        parts = group_up_to_size(scattered, lambda member: count_padded_elements(member.parameter), capacity)
+        packs += [(members, []) for members in parts]
     return [(members, offsets) for members, offsets in packs if len(members) > 1]
 
 
@@ -101,20 +103,6 @@ def _can_join_adjacent_params(run: Sequence[PackMember], member: PackMember, max
         return False
     length = _get_bucket_end(member) - _get_bucket_offset(run[0])
     return length <= _get_scratch_capacity_in_elements(member.parameter)
-
-
-def _split_to_fit_scratch_buffer(members: Sequence[PackMember]) -> Iterator[list[PackMember]]:
-    part: list[PackMember] = []
-    filled = 0
-    for member in members:
-        size = count_padded_elements(member.parameter)
-        if filled + size > _get_scratch_capacity_in_elements(member.parameter):
-            yield part
-            part = []
-            filled = 0
-        part.append(member)
-        filled += size
-    yield part
 
 
 def _get_scratch_capacity_in_elements(like: Tensor) -> int:

@@ -447,6 +447,20 @@ def group_by_size[T](items: Iterable[T], get_size: Callable[[T], int], limit: fl
     return groups
 
 
+def group_up_to_size[T](items: Iterable[T], get_size: Callable[[T], int], limit: int) -> list[list[T]]:
+    """Return groups of consecutive items, each of at most ``limit``. A larger item gets one to itself."""
+    groups: list[list[T]] = []
+    room = -1
+    for item in items:
+        size = get_size(item)
+        if size > room:
+            groups.append([])
+            room = limit
+        groups[-1].append(item)
+        room -= size
+    return groups
+
+
 @contextmanager
 def defer_interrupt() -> Iterator[None]:
     """Delay Ctrl-C to the end of the block, so that a script never saves half-updated weights."""

@@ -34,9 +34,10 @@ This module says what is sent when. ``exchange.py`` sends it.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from itertools import chain, zip_longest
 from math import prod
+from operator import attrgetter
 from typing import NamedTuple
 
 import torch
@@ -52,6 +53,7 @@ from hf_decentral.sync.gossip.averaging.base import (
     combine_plan_checks,
     require_order,
 )
+from hf_decentral.sync.gossip.bucket import group_up_to_size
 
 _MAX_CHUNK_ELEMENTS = 1 << 21  # bounds the temporaries on a GPU
 _LARGE_MODEL_ELEMENTS = 1 << 28  # in one process
@@ -206,7 +208,8 @@ def split_by_owner(fragment: Fragment, machines: int) -> list[Fragment]:
 
 def plan_full_round(chunks: Sequence[Chunk], owners: int, max_bytes: int) -> list[Fragment]:
     """Return fragments that send every chunk once, with about ``max_bytes`` for each owner at most."""
-    by_owner = [group_chunks(part, max_bytes) for part in assign_owners(chunks, owners)]
+    get_size = attrgetter("payload_bytes")
+    by_owner = [group_up_to_size(part, get_size, max_bytes) for part in assign_owners(chunks, owners)]
     return [list(chain(*parts)) for parts in zip_longest(*by_owner, fillvalue=())]
 
 
@@ -231,7 +234,17 @@ def resolve_chunk_elements(chunk_elements: int) -> int:
 
 def list_chunks(shapes: Sequence[Sequence[int]], chunk_elements: int = 0) -> list[Chunk]:
     """Return all rows of parameters with these shapes, in chunks that are sent as signs."""
-    return list(_iterate_chunks(shapes, resolve_chunk_elements(chunk_elements)))
+    largest = resolve_chunk_elements(chunk_elements)
+    chunks = []
+    for parameter, shape in enumerate(shapes):
+        if not prod(shape):
+            continue  # such as a shard of FSDP2 that got no rows
+        rows = prod(shape[:1])
+        columns = prod(shape[1:])
+        most = max(1, largest // columns)
+        for first in range(0, rows, most):
+            chunks.append(Chunk(parameter, first, min(most, rows - first), columns))
+    return chunks
 
 
 def split_into_fragments(chunks: Sequence[Chunk], count: int) -> list[Fragment]:
@@ -256,19 +269,6 @@ def split_into_fragments(chunks: Sequence[Chunk], count: int) -> list[Fragment]:
     return fragments
 
 
-def group_chunks(chunks: Sequence[Chunk], max_bytes: int) -> list[Fragment]:
-    """Put whole chunks into messages of at most ``max_bytes``; a larger chunk gets one to itself."""
-    fragments: list[Fragment] = []
-    room = -1
-    for chunk in chunks:
-        if chunk.payload_bytes > room:
-            fragments.append([])
-            room = max_bytes
-        fragments[-1].append(chunk)
-        room -= chunk.payload_bytes
-    return fragments
-
-
 def count_message_bytes(fragment: Sequence[Chunk]) -> int:
     """Return the size of a fragment's message."""
     return sum(chunk.payload_bytes for chunk in fragment)
@@ -277,14 +277,3 @@ def count_message_bytes(fragment: Sequence[Chunk]) -> int:
 def split_message(fragment: Sequence[Chunk], message: Tensor) -> Sequence[Tensor]:
     """Return each chunk's payload, given one or several messages with their bytes in the last axis."""
     return message.split_with_sizes([chunk.payload_bytes for chunk in fragment], -1)
-
-
-def _iterate_chunks(shapes: Sequence[Sequence[int]], chunk_elements: int) -> Iterator[Chunk]:
-    for parameter, shape in enumerate(shapes):
-        if not prod(shape):
-            continue  # such as a shard of FSDP2 that got no rows
-        rows = prod(shape[:1])
-        columns = prod(shape[1:])
-        most = max(1, chunk_elements // columns)
-        for first in range(0, rows, most):
-            yield Chunk(parameter, first, min(most, rows - first), columns)
