@@ -81,15 +81,6 @@ class WeightSlices:
         """Give the model the values that gossip has written to the slices. Collective inside the worker."""
 
     @contextmanager
-    def copy_to_model_on_exit(self) -> Iterator[None]:
-        """Return a context that calls :meth:`copy_to_model` at its end, unless an error was raised.
-
-        That call is collective, and the error may be this process's alone.
-        """
-        yield
-        self.copy_to_model()
-
-    @contextmanager
     def restore_model_on_exit(self) -> Iterator[None]:
         """Return a context that undoes each :meth:`copy_to_model` inside it, once the slices are restored.
 

@@ -193,12 +193,13 @@ class Stream(WeightExchange):
 
     def continue_from(self, model: SharedModel) -> None:
         """Continue from a model that all workers hold, instead of from their exact mean. Collective."""
-        with self._slices.copy_to_model_on_exit(), self._use_params() as params:
+        with self._use_params() as params:
             self.model = model
             model.edits.detect()
             self._rebuild(params)
             if params and self.machines.owners:
                 self.model.edits.record_weights()
+        self._slices.copy_to_model()
 
     def _adopt(self, model: SharedModel, residuals: Mapping[str, Tensor]) -> None:
         self.model = model
@@ -243,14 +244,14 @@ class Stream(WeightExchange):
     def catch_up(self) -> None:
         """Bring the shared model close to the workers' mean, by rounds that send every parameter."""
         self.rewrites += 1
-        with self._slices.copy_to_model_on_exit(), self._use_params():
+        with self._use_params():
             model = self.model
-            if model is None or self._has_caught_up:
-                return
-            self._make_preview(model)  # so the result is the model that an evaluation gets
-            self._gossip.discard_exchange()  # the preview has their content
-            model.accept_preview(self._outer_lr)
-            self._has_caught_up = True
+            if model is not None and not self._has_caught_up:
+                self._make_preview(model)  # so the result is the model that an evaluation gets
+                self._gossip.discard_exchange()  # the preview has their content
+                model.accept_preview(self._outer_lr)
+                self._has_caught_up = True
+        self._slices.copy_to_model()  # not after an error, which may be this process's alone
 
     def _make_preview(self, model: SharedModel) -> None:
         """Catch up a copy of the shared model, and leave the weights and the fragments as they are."""
