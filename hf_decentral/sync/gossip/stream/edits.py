@@ -32,13 +32,16 @@ class EditDetector:
 
     Args:
         dtype: that of the norms, at least as wide as every parameter's.
+
+    Attributes:
+        mask: whether each parameter is edited, as a tensor that a GPU can use without a wait.
     """
 
     def __init__(self, params: Sequence[Tensor], device: torch.device, dtype: torch.dtype) -> None:
         self._params = params
         self.dtype = dtype
         self._norms: Tensor | None = None
-        self._is_edited = torch.zeros(len(params), dtype=torch.bool, device=device)
+        self.mask = torch.zeros(len(params), dtype=torch.bool, device=device)
 
     def record_weights(self) -> None:
         """Record the parameters' norms after a step, for :meth:`detect` to compare with."""
@@ -47,20 +50,15 @@ class EditDetector:
     def detect(self) -> None:
         """Mark the parameters that have changed since :meth:`record_weights`, without waiting for a GPU."""
         if self._norms is not None:
-            self._is_edited |= (self._compute_norms() != self._norms).any(1)
+            self.mask |= (self._compute_norms() != self._norms).any(1)
 
     def mark(self, places: list[int]) -> None:
         """Mark the parameters with these indices as edited by the script."""
-        self._is_edited[places] = True
+        self.mask[places] = True
 
     def list_edited(self) -> list[int]:
         """Return the indices of the parameters that anything but a step has ever changed on this process."""
-        return [k for k, is_edited in enumerate(self._is_edited.tolist()) if is_edited]
-
-    @property
-    def mask(self) -> Tensor:
-        """Whether each parameter is edited, as a tensor that a GPU can use without a wait."""
-        return self._is_edited
+        return [k for k, is_edited in enumerate(self.mask.tolist()) if is_edited]
 
     def copy_norms(self) -> Tensor | None:
         """Return the norms of the last :meth:`record_weights` in the host's memory, for a checkpoint."""
@@ -76,7 +74,7 @@ class EditDetector:
     def _compute_norms(self) -> Tensor:
         """Return two norms of each parameter, ``[parameters, 2]``."""
         weights = [to_local(p) for p in self._params]
-        device = self._is_edited.device
+        device = self.mask.device
         if fused.can_read(weights, device) and all(_passes_check(device, x.dtype) for x in weights):
             return _measure_in_triton(weights)
         return _measure_in_torch(weights, device, self.dtype)

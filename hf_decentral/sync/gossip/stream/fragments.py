@@ -172,7 +172,8 @@ class FragmentQueue:
         reply_step = None
         if machines.owners:
             sizes = list(map(owners.count_part_bytes, self._split(fragment)))
-            largest = max((sizes[owner] for _, owner in self._list_local_owners()), default=0)
+            local_owners = machines.list_local_owners(self._transport)
+            largest = max((sizes[owner] for _, owner in local_owners), default=0)
             received = payload.new_empty((len(payload), len(machines) * largest))
             exchange = machines.send_to_owners(payload, sizes, received)
             reply_step = step + (self._delay + 1) // 2
@@ -234,14 +235,11 @@ class FragmentQueue:
     def _split(self, fragment: Fragment) -> list[Fragment]:
         return split_by_owner(fragment, len(self._machines))
 
-    def _list_local_owners(self) -> list[tuple[int, int]]:
-        return self._machines.list_local_owners(self._transport)
-
     def _iterate_collected(
         self, parts: list[Fragment], collected: Tensor
     ) -> Iterator[tuple[int, int, Tensor]]:
         """Yield each local owner's row, its machine, and the messages to it, ``[machines, bytes]``."""
-        for row, owner in self._list_local_owners():
+        for row, owner in self._machines.list_local_owners(self._transport):
             size = owners.count_part_bytes(parts[owner])
             if size:
                 yield row, owner, collected[row, : len(self._machines) * size].view(-1, size)

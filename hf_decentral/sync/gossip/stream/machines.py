@@ -64,10 +64,6 @@ class MachineGroups:
             if self.is_first_worker(worker) and self._machine_of[worker] < self.owners
         ]
 
-    def gather_messages(self, message: Tensor, received: Tensor) -> Exchange:
-        """Fill ``received``, ``[local workers, machines, bytes]``, with each machine's ``message``."""
-        return self._gather(message, received, None)
-
     def send_to_owners(self, message: Tensor, sizes: Sequence[int], received: Tensor) -> Exchange:
         """Cut a message into ``sizes``, and give each machine's first worker its part of all messages."""
         ranges = [range(*ends) for ends in pairwise(accumulate(sizes, initial=0))]
@@ -80,14 +76,15 @@ class MachineGroups:
 
     def send_from_owners(self, reply: Tensor, sizes: Sequence[int], received: Tensor) -> Exchange:
         """Fill each worker's row of ``received`` with the machines' replies, which have these ``sizes``."""
-        return self._gather(reply, received, lambda sender, _: range(sizes[self._machine_of[sender]]))
+        return self.gather_messages(reply, received, lambda sender, _: range(sizes[self._machine_of[sender]]))
 
-    def _gather(
-        self, message: Tensor, received: Tensor, get_range: Callable[[int, int], range] | None
+    def gather_messages(
+        self, message: Tensor, received: Tensor, get_range: Callable[[int, int], range] | None = None
     ) -> Exchange:
-        """Send each machine's message across each link once.
+        """Fill ``received``, ``[local workers, machines, bytes]``, with each machine's ``message``.
 
-        A machine's first worker forwards the messages to its other workers when the result is asked for.
+        A message crosses each link once. A machine's first worker forwards the messages to its other workers
+        when the result is asked for.
         """
         arrived = received if self._inside.is_idle else torch.empty_like(received)
         yield Send(self._across, message, into=arrived, gathers=True, get_range=get_range)

@@ -25,16 +25,14 @@ class Streams:
     def _list_streams(self) -> list[Stream]:
         return [handle.stream for handle in self._handler.handles if handle.stream is not None]
 
-    def _list_handles(self) -> list[Gossip]:
-        return [handle for handle in self._handler.handles if handle.stream is not None]
-
     def __len__(self) -> int:
         return len(self._list_streams())
 
     def send_postponed_fragments(self) -> None:
         """Start sending the fragments that are held back, without waiting."""
-        for handle in self._list_handles():
-            handle.start_postponed_exchange()
+        for handle in self._handler.handles:
+            if handle.stream is not None:
+                handle.start_postponed_exchange()
 
     @contextmanager
     def receive_and_postpone_send(self) -> Iterator[None]:
