@@ -280,13 +280,6 @@ class SharedModel:
         self.progress += torch.linalg.vector_norm(mean).square().to(self.device)
         stored.copy_(stored.to(mean.device, non_blocking=True).add_(mean), non_blocking=True)
 
-    def measure_squared_distance(self) -> float:
-        """Return the largest squared distance of a local worker's weights from this model."""
-        total = torch.zeros(len(self._transport.local), dtype=torch.float64, device=self.device)
-        for difference in self._iterate_differences(self.list_chunks()):
-            total += torch.linalg.vector_norm(difference, dim=(1, 2)).square().to(self.device)
-        return float(total.max())
-
     def measure_squared_size(self) -> float:
         """Return the sum of the squares of the first local worker's matrices, without infinite ones."""
         weights = [view_with_worker_axis(p, self._transport)[0] for p in self.params]
@@ -300,14 +293,19 @@ class SharedModel:
     def is_close_on_all_machines(self, machines: int, outer_lr: float) -> bool:
         """Return whether the shared model is near enough to all workers to stop catching up. Collective.
 
-        The owners' residuals count towards the distance.
+        A machine's squared distance from it must be small beside :attr:`progress`. The owners' residuals
+        count towards that distance. More machines may each be further away: their differences are mostly
+        noise, which cancels in their mean.
         """
-        distance = outer_lr**2 * self.measure_squared_distance()  # this also waits for a GPU's writes
+        squares = torch.zeros(len(self._transport.local), dtype=torch.float64, device=self.device)
+        for difference in self._iterate_differences(self.list_chunks()):
+            squares += torch.linalg.vector_norm(difference, dim=(1, 2)).square().to(self.device)
+        distance = outer_lr**2 * float(squares.max())  # this also waits for a GPU's writes
         local = distance, self.residuals.measure_squared_norm(), float(self.progress)
         of_worker = tuple(map(sum, zip(*self._transport.gather_in_shard_group(local), strict=True)))
         distances, residuals, progress = zip(*self._transport.gather(of_worker), strict=True)
         lacking = max(distances) + machines * sum(residuals)  # residuals do not cancel in a mean
-        return is_close_enough(lacking, min(progress), machines)
+        return not lacking > _CLOSE_ENOUGH * machines * min(progress)  # no round would fix a NaN
 
     def _iterate_differences(self, fragment: Fragment) -> Iterator[Tensor]:
         """Yield the weights minus this model for each chunk, ``[local workers, rows, columns]``."""
@@ -354,15 +352,6 @@ class SharedModel:
         model.chunk_elements = state.get("chunk_elements", 0)  # saved messages and residuals are cut by it
         model.edits.mark(state["edited"])
         return model
-
-
-def is_close_enough(squared_distance: float, progress: float, machines: float) -> bool:
-    """Return whether a machine's squared distance from the shared model is small beside its ``progress``.
-
-    That is how far the shared model has moved in training; see :class:`SharedModel`.
-    More machines may each be further away: their differences are mostly noise, which cancels in their mean.
-    """
-    return not squared_distance > _CLOSE_ENOUGH * machines * progress  # no round would fix a NaN
 
 
 def find_differing(params: Sequence[Tensor], transport: Transport) -> list[Tensor]:
