@@ -11,9 +11,9 @@ from __future__ import annotations
 
 import os
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from functools import partial
+from functools import partial, partialmethod
 from operator import attrgetter
 from typing import Any
 
@@ -24,7 +24,6 @@ from torch._compile import _disable_dynamo
 from torch.optim import Adam, AdamW, Optimizer
 
 from hf_decentral.errors import CheckpointError
-from hf_decentral.sync.gossip.ddp_node.lazy_state import LazyState
 from hf_decentral.sync.gossip.ddp_node.peer_memory import PeerMemory
 from hf_decentral.sync.gossip.ddp_node.rows import RowDivision, SlicedParameter
 from hf_decentral.sync.replicas.deferred import is_averaging_optimizer
@@ -41,6 +40,43 @@ _STEP = "step"  # the only entry of a parameter's state that has no rows
 
 Moments = dict[int, dict[str, Tensor]]
 """The state of each parameter, by its index in the optimizer."""
+
+
+_USES = (
+    "__contains__", "__delitem__", "__eq__", "__getitem__", "__ior__", "__iter__", "__len__", "__ne__",
+    "__or__", "__repr__", "__reversed__", "__ror__", "__setitem__", "clear", "copy", "__copy__", "get",
+    "items", "keys", "pop", "popitem", "setdefault", "update", "values",
+)  # fmt: skip
+
+
+class LazyState(defaultdict[Tensor, Any]):
+    """An ``optimizer.state`` that calls ``fetch`` for its entries when a script first uses it.
+
+    A test of whether it is empty does not count as a use.
+    """
+
+    fetch: Callable[[], Mapping[Tensor, Any]] | None = None
+    rows: Mapping[Tensor, Any] = {}
+
+    def list_held_values(self) -> list[Any]:
+        """Return the entries that this process holds, which are its ``rows`` until the first use."""
+        return list((self.rows if self.fetch else self).values())
+
+    def __bool__(self) -> bool:
+        return self.fetch is not None or len(self) > 0
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return defaultdict, (dict,), None, None, iter(self.items())
+
+    def _fill_and_call(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
+        if self.fetch is not None:
+            super().update(self.fetch())
+            self.fetch = None
+        return getattr(super(), name)(*args, **kwargs)
+
+
+for _name in _USES:
+    setattr(LazyState, _name, partialmethod(LazyState._fill_and_call, _name))
 
 
 def is_elementwise(optimizer: Optimizer) -> bool:

@@ -17,7 +17,6 @@ from hf_decentral.sync.gossip.averaging.base import StreamSchedule
 from hf_decentral.sync.gossip.averaging.vectors import get_state_dtype
 from hf_decentral.sync.gossip.stream.edits import EditDetector
 from hf_decentral.sync.gossip.stream.fused import FusedFragment, fuse
-from hf_decentral.sync.gossip.stream.residuals import Residuals
 from hf_decentral.sync.gossip.stream.rule import (
     Chunk,
     Fragment,
@@ -43,6 +42,49 @@ from hf_decentral.utils.log import format_with_unit, warn_once
 
 # A round of catching up takes as long as a period's steps. Below this, it gains less loss than they would.
 _CLOSE_ENOUGH = 0.05
+
+
+class Residuals:
+    """The quantization errors of an owner's means: a matrix for each chunk that this process owns.
+
+    Two machines have no owners, and so none.
+
+    Args:
+        values: the shared model's, whose dtypes the residuals take.
+        earlier: the :attr:`tensors` of an earlier or a saved model. A chunk that they lack starts from zero.
+
+    Attributes:
+        tensors: the residuals, by a name that gives their parameter and rows.
+    """
+
+    def __init__(
+        self, chunks: Sequence[Chunk], values: Sequence[Tensor], earlier: Mapping[str, Tensor]
+    ) -> None:
+        self.chunks = list(chunks)
+        self.tensors: dict[str, Tensor] = {}
+        self._by_parameter: dict[int, list[Chunk]] = {}
+        for chunk in chunks:
+            like = values[chunk.parameter]
+            name = _name_residual(chunk)
+            known = earlier.get(name)
+            self.tensors[name] = (
+                like.new_zeros(chunk.rows, chunk.columns) if known is None else known.to(like)
+            )
+            self._by_parameter.setdefault(chunk.parameter, []).append(chunk)
+
+    def view(self, chunk: Chunk) -> Tensor:
+        """Return the residual of some rows of an owned chunk, ``[rows, columns]``."""
+        candidates = reversed(self._by_parameter[chunk.parameter])
+        whole = next(each for each in candidates if each.first_row <= chunk.first_row)
+        return self.tensors[_name_residual(whole)].narrow(0, chunk.first_row - whole.first_row, chunk.rows)
+
+    def measure_squared_norm(self) -> float:
+        """Return the sum of the residuals' squares. A GPU must have finished writing them."""
+        return sum(float(x.norm()) ** 2 for x in self.tensors.values())
+
+
+def _name_residual(chunk: Chunk) -> str:
+    return f"{chunk.parameter}[{chunk.first_row}:{chunk.first_row + chunk.rows},:{chunk.columns}]"
 
 
 class SharedModel:
