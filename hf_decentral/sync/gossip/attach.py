@@ -15,7 +15,7 @@ from hf_decentral.errors import LaunchError, ParameterError, SettingsError, out_
 from hf_decentral.sync.gossip.averaging.rules import find_unused_rules
 from hf_decentral.sync.gossip.barriers import read_at_barriers
 from hf_decentral.sync.gossip.handle import Gossip
-from hf_decentral.sync.gossip.hooks import install_hooks
+from hf_decentral.sync.gossip.hooks import GossipHooks
 from hf_decentral.sync.gossip.plan import GossipPlan, Order, assign_averaging_rules, make_gossip_plan
 from hf_decentral.sync.gossip.registry import HANDLE, find_gossip_handle, list_gossip_handles
 from hf_decentral.sync.gossip.slices import find_attached_weight_slices
@@ -97,7 +97,10 @@ def decentralize[Opt: Optimizer](
     # If building the handle fails on one worker, all of them raise.
     list_settings = partial(_list_settings_workers_must_share, model=model)
     handle = build_and_check_ranks_agree(transport, build_handle, list_settings)
-    _attach_gossip_to_optimizer(handle, model, guard)
+    _connect_workers_and_broadcast_weights(handle, model)
+    setattr(optimizer, HANDLE, handle)
+    hooks = GossipHooks(handle, model, skip_nonfinite_grads=guard)
+    handle.store_model_and_hook_remover(model, hooks.remove)
     if model is not None and mean_at_barriers:
         read_at_barriers(handle, model)
     return optimizer
@@ -317,17 +320,6 @@ def _find_frozen_params_and_buffers(handle: Gossip, model: nn.Module | None) -> 
         by_name.update({name: p for name, p in model.named_parameters() if id(p) not in listed_ids})
         by_name.update(model.named_buffers())
     return {name: tensor for name, tensor in by_name.items() if not is_worker_local(tensor)}
-
-
-def _attach_gossip_to_optimizer(
-    handle: Gossip, model: nn.Module | None, skip_nonfinite_grads: bool | None
-) -> None:
-    """Start gossip for an optimizer: make the workers' weights equal, then attach the :class:`Gossip` handle
-    and its step hooks. Collective.
-    """
-    _connect_workers_and_broadcast_weights(handle, model)
-    setattr(handle.optimizer, HANDLE, handle)
-    install_hooks(handle, model, skip_nonfinite_grads)
 
 
 @torch.no_grad()

@@ -11,7 +11,6 @@ import torch
 from torch import Tensor, nn
 from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
-from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.errors import DivergenceError, ParameterError
 from hf_decentral.rounds import Order
@@ -72,41 +71,33 @@ class GossipHooks:
         self._gpu_check: _GpuCheck | None = None
         self._decisions = DecisionCheck(gossip, model) if DecisionCheck.is_needed(gossip) else None
 
-        self._hook_handles = self._register_optimizer_hooks()
-        if model is not None:
-            self._hook_handles += self._register_model_hooks(model)
-
-        # With this flag GradScaler calls step() even after an overflow. Otherwise this worker would skip the
-        # step's exchange, and its neighbours would wait for it.
-        self._supported_amp_scaling: bool | None = getattr(self._optimizer, _SUPPORTS_AMP_SCALING, None)
-        setattr(self._optimizer, _SUPPORTS_AMP_SCALING, True)
-
-    def _register_optimizer_hooks(self) -> list[RemovableHandle]:
         optimizer = self._optimizer
         # This hook moves to the front, so that hooks registered earlier see unscaled gradients too.
         unscale = optimizer.register_step_pre_hook(self._unscale_gradients)
         optimizer._optimizer_step_pre_hooks.move_to_end(unscale.id, last=False)  # type: ignore[attr-defined]
-        return [
+        self._hook_handles = [
             unscale,
             optimizer.register_step_pre_hook(self._run_gossip_before_step),
             optimizer.register_step_post_hook(self._run_gossip_after_step),
             optimizer.register_state_dict_post_hook(self._add_gossip_state),
             optimizer.register_load_state_dict_pre_hook(self._load_gossip_state),
         ]
+        if model is not None:
+            after_load = CopySafeModuleHook(lambda *_: gossip.protect_loaded_weights_from_overwrite())
+            before_load = CopySafeModuleHook(lambda *_: gossip.record_checksums_before_load())
+            self._hook_handles += [
+                model.register_load_state_dict_post_hook(after_load),  # type: ignore[no-untyped-call]
+                model.register_load_state_dict_pre_hook(before_load),  # type: ignore[no-untyped-call]
+            ]
+            if gossip.plan.order is Order.CTA:
+                # This hook must run before the one with which FSDP2 gathers the parameters.
+                before_forward = CopySafeModuleHook(lambda *_: gossip.average_with_neighbours())
+                self._hook_handles.append(model.register_forward_pre_hook(before_forward, prepend=True))
 
-    def _register_model_hooks(self, model: nn.Module) -> list[RemovableHandle]:
-        gossip = self._gossip
-        after_load = CopySafeModuleHook(lambda *_: gossip.protect_loaded_weights_from_overwrite())
-        before_load = CopySafeModuleHook(lambda *_: gossip.record_checksums_before_load())
-        handles = [
-            model.register_load_state_dict_post_hook(after_load),  # type: ignore[no-untyped-call]
-            model.register_load_state_dict_pre_hook(before_load),  # type: ignore[no-untyped-call]
-        ]
-        if gossip.plan.order is Order.CTA:
-            # This hook must run before the one with which FSDP2 gathers the parameters.
-            before_forward = CopySafeModuleHook(lambda *_: gossip.average_with_neighbours())
-            handles.append(model.register_forward_pre_hook(before_forward, prepend=True))
-        return handles
+        # With this flag GradScaler calls step() even after an overflow. Otherwise this worker would skip the
+        # step's exchange, and its neighbours would wait for it.
+        self._supported_amp_scaling: bool | None = getattr(self._optimizer, _SUPPORTS_AMP_SCALING, None)
+        setattr(self._optimizer, _SUPPORTS_AMP_SCALING, True)
 
     def remove(self) -> None:
         """Remove all hooks from the optimizer and the model."""
@@ -295,8 +286,3 @@ class GossipHooks:
             "check that worker's data and device; if all workers fail, lower the learning rate. Then resume "
             f"from a checkpoint before step {first_step}",
         )
-
-
-def install_hooks(gossip: Gossip, model: nn.Module | None, skip_nonfinite_grads: bool | None) -> None:
-    """Register the optimizer and model hooks that run gossip in every optimizer step."""
-    gossip.store_model_and_hook_remover(model, GossipHooks(gossip, model, skip_nonfinite_grads).remove)
