@@ -165,7 +165,15 @@ def switch_topology(
             old_plan.bucket_mb,
             old_plan.delay,
         )
-        _check_param_patterns_unchanged(plan, old_plan)
+        # The parameters are already grouped by the rules' patterns, such as `*.bias`.
+        patterns = [(rule.names, rule.steps > 0) for rule in plan.rules]
+        old_patterns = [(rule.names, rule.steps > 0) for rule in old_plan.rules]
+        if patterns != old_patterns:
+            raise SettingsError(
+                f"averaging={plan.averaging!r} was given in the place of {old_plan.averaging!r}",
+                "expected the same patterns in the same order, with 'own' for the same of them",
+                "write the rules after the new method, or make a new optimizer",
+            )
         plan.check_optimizer(handle.optimizer)
         if average:
             handle.apply_pending_exchange()
@@ -186,20 +194,6 @@ def switch_topology(
     with torch.inference_mode(False), torch.no_grad():
         handle.set_plan(plan)
     return handle
-
-
-def _check_param_patterns_unchanged(plan: GossipPlan, old_plan: GossipPlan) -> None:
-    """Check that new gossip settings select parameters by the same name patterns (such as ``*.bias``) as the
-    old ones. Each pattern has its own averaging method, and the parameters are already grouped by them.
-    """
-    patterns = [rule.name_pattern_and_averaged_flag for rule in plan.rules]
-    old_patterns = [rule.name_pattern_and_averaged_flag for rule in old_plan.rules]
-    if patterns != old_patterns:
-        raise SettingsError(
-            f"averaging={plan.averaging!r} was given in the place of {old_plan.averaging!r}",
-            "expected the same patterns in the same order, with 'own' for the same of them",
-            "write the rules after the new method, or make a new optimizer",
-        )
 
 
 restore_plan = partial(switch_topology, average=False)

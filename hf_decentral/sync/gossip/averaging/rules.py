@@ -40,13 +40,6 @@ class ParameterAveragingRule(NamedTuple):
     averaging: str
     steps: int
 
-    @property
-    def name_pattern_and_averaged_flag(self) -> tuple[str, bool]:
-        """A summary of the rule: its glob pattern, and whether the matching parameters are averaged (True) or
-        stay local (False).
-        """
-        return self.names, self.steps > 0
-
 
 def parse_per_parameter_rules(averaging: str) -> tuple[str, tuple[ParameterAveragingRule, ...]]:
     """Split an ``averaging`` string into the default method and the per-parameter rules.
