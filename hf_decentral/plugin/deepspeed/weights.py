@@ -258,11 +258,11 @@ class ZeroWeights(ModelWeights):
         loaded = {id(stored[name][0].param) for name in found}
         handles = [handle for handle in list_gossip_handles() if handle.averages_any_of(loaded)]
         for handle in handles:
-            handle.record_checksums_before_load()
+            handle.exchange.record_checksums_before_load()
         for name, values in found.items():
             stored[name][1].copy_(values)
         for handle in handles:
-            handle.protect_loaded_weights_from_overwrite()
+            handle.exchange.protect_loaded_weights_from_overwrite()
         if self.trained:
             self.trained[1].copy_to_model()
         return {name for name, (shard, _) in stored.items() if id(shard.param) in loaded}

@@ -316,14 +316,6 @@ class Gossip(GossipStep):
         ):
             yield
 
-    def record_checksums_before_load(self) -> None:
-        """Tell the exchange that ``model.load_state_dict`` is about to replace the weights."""
-        self.exchange.record_checksums_before_load()
-
-    def protect_loaded_weights_from_overwrite(self) -> None:
-        """Tell the exchange that ``model.load_state_dict`` has replaced the weights."""
-        self.exchange.protect_loaded_weights_from_overwrite()
-
     def state_dict(self) -> dict[str, Any]:
         """Return this worker's gossip state (step count, averaging state, pending exchanges) for an exact
         resume. It does not communicate.

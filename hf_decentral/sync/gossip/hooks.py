@@ -83,8 +83,10 @@ class GossipHooks:
             optimizer.register_load_state_dict_pre_hook(self._load_gossip_state),
         ]
         if model is not None:
-            after_load = CopySafeModuleHook(lambda *_: gossip.protect_loaded_weights_from_overwrite())
-            before_load = CopySafeModuleHook(lambda *_: gossip.record_checksums_before_load())
+            after_load = CopySafeModuleHook(
+                lambda *_: gossip.exchange.protect_loaded_weights_from_overwrite()
+            )
+            before_load = CopySafeModuleHook(lambda *_: gossip.exchange.record_checksums_before_load())
             self._hook_handles += [
                 model.register_load_state_dict_post_hook(after_load),  # type: ignore[no-untyped-call]
                 model.register_load_state_dict_pre_hook(before_load),  # type: ignore[no-untyped-call]
