@@ -93,9 +93,16 @@ class PerBucketAveragingStates:
         bucket.copy_params_to_send_buffer()
 
         loaded_keys = set(state)
+        workers, elements = bucket.flat_copy.shape
         for name, item in list(state.items()):
-            if isinstance(item, Tensor):
-                state[name] = _check_and_move_loaded_tensor(bucket.flat_copy, item)
+            if not isinstance(item, Tensor):
+                continue
+            # A state with three axes holds low-rank directions, whose other axes the method checks itself.
+            holds_directions = item.dim() == 3 and len(item) == workers
+            if not holds_directions and item.shape not in ((workers, elements), (workers, elements + 1)):
+                saved = f"a bucket of {list(item.shape)}"
+                raise checkpoint_mismatch_error(saved, f"one of {[workers, elements]}")
+            state[name] = item.to(bucket.flat_copy.device)
 
         plan.method.prepare(
             bucket.flat_copy, plan.topology.list_repeating_rounds() or (), bucket.layout, state
@@ -114,8 +121,10 @@ class PerBucketAveragingStates:
         for plan, bucket, state in zip(plans, buckets, self.states, strict=True):
             if plan.method.offloads and bucket.flat_copy.device.type == "cuda" and len(self._workers) == 1:
                 chosen.append(state)
+                rounds = plan.topology.list_repeating_rounds() or ()
+                active = {round.fingerprint for round in rounds if not round.is_idle}
                 # Each round has two vectors, which a checkpoint copies. Two more are scratch space.
-                vectors = 4 * count_stateful_rounds(plan) + 2
+                vectors = 4 * len(active) + 2
                 nbytes += vectors * bucket.flat_copy.numel() * get_state_dtype(bucket.flat_copy).itemsize
         for state in chosen:
             state.is_offloaded = self._can_offload(nbytes)
@@ -142,13 +151,6 @@ class PerBucketAveragingStates:
             State({name: item.clone() if isinstance(item, Tensor) else item for name, item in items.items()})
             for items in states
         ]
-
-
-def count_stateful_rounds(plan: GossipPlan) -> int:
-    """Return for how many rounds a method such as CHOCO keeps state; 0 if the rounds do not repeat."""
-    return len(
-        {round.fingerprint for round in plan.topology.list_repeating_rounds() or () if not round.is_idle}
-    )
 
 
 def _check_memory_for_offloading(nbytes: int) -> bool:
@@ -179,20 +181,6 @@ def _warn_if_compression_sends_more(plan: GossipPlan, buckets: Sequence[tuple[Bu
             "cannot be summed in transit, so a worker sends one to each neighbour. Use averaging 'plain', or "
             "a topology with fewer neighbours, such as 'one_peer_exponential'."
         )
-
-
-def _check_and_move_loaded_tensor(flat_params: Tensor, tensor: Tensor) -> Tensor:
-    """Move a loaded tensor of averaging state to the device of ``flat_params``, its bucket's flat parameters,
-    after checking that their shapes fit.
-    """
-    workers, elements = flat_params.shape
-    # A state with three axes holds low-rank directions, whose other axes the method checks itself.
-    holds_directions = tensor.dim() == 3 and len(tensor) == workers
-    if not holds_directions and tensor.shape not in ((workers, elements), (workers, elements + 1)):
-        raise checkpoint_mismatch_error(
-            f"a bucket of {list(tensor.shape)}", f"one of {list(flat_params.shape)}"
-        )
-    return tensor.to(flat_params.device)
 
 
 class LoadStateDictDetector:
