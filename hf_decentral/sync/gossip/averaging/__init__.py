@@ -253,30 +253,25 @@ def build(name: str) -> Averaging:
         call = parse_call_expression(name)
     except ValueError:
         raise _make_wrong_arguments_error(name, base_name, row.defaults) from None
-    call, options = _extract_codec_argument(name, call)
-    method: Averaging = row.make(*_resolve_method_arguments(name, call, row.defaults), **options)
-    return method
 
-
-def _extract_codec_argument(
-    averaging_spec: str, call: ParsedCallExpression
-) -> tuple[ParsedCallExpression, dict[str, Any]]:
-    """Separate the optional codec from the numeric arguments of a parsed expression such as
-    ``diloco(int4, 0.7)``. Return the expression without it, and ``{"codec": ...}`` or ``{}``.
-    """
+    # An optional codec is taken out of the numeric arguments, as in `diloco(int4, 0.7)`.
+    options = {}
     given = call.arguments or ()
     allowed = OPTIONAL_CODECS.get(call.name)
     named = [value for value in given if isinstance(value, ParsedCallExpression)]
-    if not allowed or not named:
-        return call, {}
-    if len(named) > 1 or named[0].name not in allowed or named[0].arguments:
-        raise SettingsError(
-            f"averaging={averaging_spec!r} was given",
-            f"expected numbers, and at most one of the codecs {', '.join(allowed)}",
-            f"write '{call.name}(int4)', or use 'sparseloco' to send only the largest differences",
-        )
-    numbers = tuple(value for value in given if not isinstance(value, ParsedCallExpression))
-    return ParsedCallExpression(call.name, numbers), {"codec": codecs.TABLE[named[0].name].make()}
+    if allowed and named:
+        if len(named) > 1 or named[0].name not in allowed or named[0].arguments:
+            raise SettingsError(
+                f"averaging={name!r} was given",
+                f"expected numbers, and at most one of the codecs {', '.join(allowed)}",
+                f"write '{call.name}(int4)', or use 'sparseloco' to send only the largest differences",
+            )
+        numbers = tuple(value for value in given if not isinstance(value, ParsedCallExpression))
+        call = ParsedCallExpression(call.name, numbers)
+        options["codec"] = codecs.TABLE[named[0].name].make()
+
+    method: Averaging = row.make(*_resolve_method_arguments(name, call, row.defaults), **options)
+    return method
 
 
 def _resolve_method_arguments(
