@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
 
@@ -24,6 +24,7 @@ from hf_decentral.sync.transport.link import rings
 from hf_decentral.sync.transport.link.chunks import ALIGNMENT, assign_chunks_to_buffers
 from hf_decentral.sync.transport.places import Place
 from hf_decentral.utils.launched import read_launch_info
+from hf_decentral.utils.patching import temporarily_set_attributes
 
 logger = logging.getLogger(__name__)
 Gather = Callable[[Any], list[Any]]
@@ -73,19 +74,13 @@ def synchronize_over_group(
         )
 
 
-@contextmanager
-def replace_ddp_broadcast() -> Iterator[None]:
-    """Make DDP's constructor send only the tensors that differ, inside this context.
+def replace_ddp_broadcast() -> AbstractContextManager[None]:
+    """Return a context in which DDP's constructor sends only the tensors that differ.
 
     ``init_sync=False`` would also drop its check of shapes, and its rules for which tensors stay local.
     """
-    ddp_globals = vars(torch.nn.parallel.distributed)
-    original = ddp_globals["_sync_module_states"]
-    ddp_globals["_sync_module_states"] = _synchronize_ddp_module
-    try:
-        yield
-    finally:
-        ddp_globals["_sync_module_states"] = original
+    module = torch.nn.parallel.distributed
+    return temporarily_set_attributes(module, _sync_module_states=_synchronize_ddp_module)
 
 
 def _synchronize_ddp_module(
