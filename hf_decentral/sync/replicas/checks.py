@@ -37,7 +37,15 @@ def check_parameters(
             raise _make_unsupported_parameter_error(
                 get_name(p), "flattened by FullyShardedDataParallel", advice
             )
-        _check_sharded_within_worker(p, get_name, shard_group)
+        processes = sorted(p.device_mesh.mesh.flatten().tolist()) if is_dtensor(p) else []
+        if not set(processes) <= set(shard_group):
+            raise ParameterError(
+                f"{get_name(p)} is spread over the processes {', '.join(map(str, processes))}",
+                f"expected only those of its worker, which is {', '.join(map(str, shard_group))} here",
+                "make mesh = init_device_mesh(device, (workers, devices), mesh_dim_names=('replicate', "
+                "'shard')), shard with fully_shard(module, mesh=mesh['shard']), and pass "
+                "mesh=mesh['replicate']",
+            )
         if torch.nn.parameter.is_lazy(p) or p.device.type == "meta":
             advice = "run one forward pass, or load the weights, before decentralize()"
             raise _make_unsupported_parameter_error(get_name(p), "not initialized yet", advice)
@@ -56,27 +64,14 @@ def check_parameters(
     _check_no_partial_overlap([(to_local(p), get_name(p)) for p in params])
 
 
-def _check_sharded_within_worker(p: Tensor, get_name: Describe, shard_group: Sequence[int]) -> None:
-    """Check that a DTensor parameter is sharded only within one model replica (``shard_group``), not across
-    replicas.
-    """
-    processes = sorted(p.device_mesh.mesh.flatten().tolist()) if is_dtensor(p) else []
-    if not set(processes) <= set(shard_group):
-        raise ParameterError(
-            f"{get_name(p)} is spread over the processes {', '.join(map(str, processes))}",
-            f"expected only those of its worker, which is {', '.join(map(str, shard_group))} here",
-            "make mesh = init_device_mesh(device, (workers, devices), mesh_dim_names=('replicate', "
-            "'shard')), shard with fully_shard(module, mesh=mesh['shard']), and pass mesh=mesh['replicate']",
-        )
-
-
 def _check_no_partial_overlap(params: Sequence[tuple[Tensor, str]]) -> None:
     """Check that any two of these named parameters share either all of their memory or none."""
     param_by_address_range: dict[tuple[int, int], tuple[Tensor, str]] = {}
     for p, name in params:
         if not p.numel():
             continue
-        address_range = (p.data_ptr(), p.data_ptr() + _count_spanned_bytes(p))
+        last_offset = sum((size - 1) * stride for size, stride in zip(p.shape, p.stride(), strict=True))
+        address_range = (p.data_ptr(), p.data_ptr() + (last_offset + 1) * p.element_size())
         first, first_name = param_by_address_range.setdefault(address_range, (p, name))
         # The same memory in another layout, such as a transposed view, is not a tied weight.
         if (first.shape, first.stride(), first.dtype) != (p.shape, p.stride(), p.dtype):
@@ -87,12 +82,6 @@ def _check_no_partial_overlap(params: Sequence[tuple[Tensor, str]]) -> None:
             _, lower_name = param_by_address_range[lower]
             _, upper_name = param_by_address_range[upper]
             raise _make_memory_overlap_error(lower_name, upper_name)
-
-
-def _count_spanned_bytes(p: Tensor) -> int:
-    """Return the size in bytes of the memory range that a tensor spans, including gaps between strides."""
-    last_offset = sum((size - 1) * stride for size, stride in zip(p.shape, p.stride(), strict=True))
-    return (last_offset + 1) * p.element_size()
 
 
 def _make_unsupported_parameter_error(name: str, problem: str, advice: str) -> ParameterError:

@@ -54,8 +54,10 @@ class _PreForwardWrapper:
 
     @_disable_dynamo  # unlike torch.compiler.disable, it does not import the compiler here
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
-        model = self._model()
-        if not self._warned and _comm_hook_conflicts_with_ddp_join(model):
+        model: Any = self._model()
+        # With this option of join(), DDP divides by the ranks that still have data. A hook divides by all.
+        divides_by_active_ranks = not getattr(model, "_divide_by_initial_world_size", True)
+        if divides_by_active_ranks and model._comm_hooks and not self._warned:
             self._warned = True
             logger.warning(
                 "join(divide_by_initial_world_size=False) has no effect on a model with a communication "
@@ -67,15 +69,6 @@ class _PreForwardWrapper:
 
     def __reduce__(self) -> tuple[Any, ...]:
         return partial, (self._original, self._model())  # a copy of the model gets torch's own method
-
-
-def _comm_hook_conflicts_with_ddp_join(model: Any) -> bool:
-    """Return whether a DDP model's communication hook would ignore ``divide_by_initial_world_size=False``.
-
-    With that option of ``join()``, DDP divides gradients by the number of ranks that still have data. A hook
-    always divides by all ranks.
-    """
-    return not getattr(model, "_divide_by_initial_world_size", True) and bool(model._comm_hooks)
 
 
 def time_ddp_all_reduce_wait(loss: Tensor, stopwatch: Stopwatch) -> bool:
