@@ -254,23 +254,6 @@ def join_worker_messages(messages_by_worker: dict[int, str]) -> str:
     return "; ".join(f"worker {worker}: {text}" for worker, text in sorted(messages_by_worker.items()))
 
 
-def worker_mismatch_error(subject: str, majority: str, values_by_worker: dict[int, str]) -> MismatchError:
-    """Return the error for workers that were started with different models or settings.
-
-    Args:
-        subject: what they disagree on.
-        majority: the value on most workers.
-        values_by_worker: the differing values, by rank.
-    """
-    differing = "; ".join(f"worker {worker} has {what}" for worker, what in sorted(values_by_worker.items()))
-    return MismatchError(
-        f"the workers disagree on {subject}: {differing}",
-        f"expected {majority}, as on the other workers",
-        "start every worker with the same code, the same data, the same model configuration and the same "
-        "settings",
-    )
-
-
 def missing_flag_error(flag: str, why: str) -> SettingsError:
     """Return the error for a missing command-line flag that is needed to predict step times. ``why``
     completes the sentence "it is needed ...".

@@ -11,13 +11,7 @@ from hashlib import sha256
 
 from torch import Tensor
 
-from hf_decentral.errors import (
-    MismatchError,
-    get_output_id,
-    join_worker_messages,
-    shorten_duplicate_error,
-    worker_mismatch_error,
-)
+from hf_decentral.errors import MismatchError, get_output_id, join_worker_messages, shorten_duplicate_error
 from hf_decentral.sync.replicas.parameters import is_non_overlapping_and_dense, view_with_worker_axis
 from hf_decentral.sync.transport import Transport
 from hf_decentral.sync.transport.processes import gather_from_all_processes
@@ -149,13 +143,18 @@ def _find_settings_mismatch(settings: list[SettingRows]) -> MismatchError | None
         if len(set(row_of_each_worker)) == 1:
             continue
         (subject, majority_value), _ = Counter(row_of_each_worker).most_common(1)[0]
-        other_values = {}
+        differing = []
         for worker, (name, value) in enumerate(row_of_each_worker):
             if name != subject:
-                other_values[worker] = f"{name}: {value}"
+                differing.append(f"worker {worker} has {name}: {value}")
             elif value != majority_value:
-                other_values[worker] = value
-        return worker_mismatch_error(subject, majority_value, other_values)
+                differing.append(f"worker {worker} has {value}")
+        return MismatchError(
+            f"the workers disagree on {subject}: {'; '.join(differing)}",
+            f"expected {majority_value}, as on the other workers",
+            "start every worker with the same code, the same data, the same model configuration and the same "
+            "settings",
+        )
     return None
 
 
