@@ -6,7 +6,6 @@ A new optimizer is one entry. All of them are purely local; ``decentralize`` mak
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -35,14 +34,8 @@ class OptimizerEntry(RegistryEntry):
 
     # The aliases with a leading `d` are the literature's names for the decentralized forms.
     aliases: tuple[str, ...] = ()
-    model_factory_path: str = ""  # This is the dotted path of `factory_taking_whole_model`.
-
-    @property
-    def factory_taking_whole_model(self) -> Callable[..., Optimizer] | None:
-        """The function that builds this optimizer from a whole model, as Muon needs; None if the usual
-        weight-decay param groups are enough.
-        """
-        return import_object(self.model_factory_path) if self.model_factory_path else None
+    # The dotted path of a function, as Muon needs; empty if the usual weight-decay groups are enough.
+    factory_taking_whole_model: str = ""
 
 
 OPTIMIZERS = NameRegistry(
@@ -56,7 +49,7 @@ OPTIMIZERS = NameRegistry(
         "muon": OptimizerEntry(
             ".optimizers.muon_adamw.build_muon",
             aliases=("dmuon",),
-            model_factory_path=".optimizers.muon_adamw.build_muon_adamw",
+            factory_taking_whole_model=".optimizers.muon_adamw.build_muon_adamw",
         ),
     },
 )
@@ -122,16 +115,25 @@ def build(
     entry = OPTIMIZERS[key]
     given = {setting: value for setting, value in settings.items() if value is not None}
     model = params_or_model if isinstance(params_or_model, nn.Module) else None
-    has_adamw_groups = model is not None and entry.factory_taking_whole_model is not None
+    has_adamw_groups = model is not None and entry.factory_taking_whole_model
     check_settings(key, {s: value for s, value in given.items() if s != "betas" or not has_adamw_groups})
-    pregrouped = model is None or entry.factory_taking_whole_model is not None
-    scale = _resolve_embedding_lr_scale(embedding_scale, key, pregrouped)
+    scale = 1.0 if embedding_scale is None else embedding_scale
+    if not scale > 0:
+        raise out_of_range_error(
+            "embedding_scale", scale, "a number above 0", "1 gives the embeddings the model's learning rate"
+        )
+    if scale != 1 and (model is None or entry.factory_taking_whole_model):
+        raise SettingsError(
+            f"embedding_scale was given for {key!r}",
+            "it needs a whole model, and an optimizer that does not group its parameters itself, unlike muon",
+            "leave it out, or give parameter groups with an lr of their own",
+        )
 
     try:
         if model is None:
             optimizer: Optimizer = entry.make(params_or_model, **given)
-        elif entry.factory_taking_whole_model is not None:
-            optimizer = entry.factory_taking_whole_model(model, **given)
+        elif entry.factory_taking_whole_model:
+            optimizer = import_object(entry.factory_taking_whole_model)(model, **given)
         else:
             decay = given.get(
                 "weight_decay", inspect.signature(entry.make).parameters["weight_decay"].default
@@ -148,25 +150,6 @@ def build(
     if model is not None and scale != 1:
         scale_embedding_lr(optimizer, model, scale)
     return optimizer
-
-
-def _resolve_embedding_lr_scale(scale: float | None, optimizer: str, pregrouped: bool) -> float:
-    """Return the validated learning-rate multiplier for the embeddings, 1 by default. Raise a SettingsError
-    if one is given although the param groups are already fixed (``pregrouped``).
-    """
-    if scale is None or scale == 1:
-        return 1.0
-    if not scale > 0:
-        raise out_of_range_error(
-            "embedding_scale", scale, "a number above 0", "1 gives the embeddings the model's learning rate"
-        )
-    if pregrouped:
-        raise SettingsError(
-            f"embedding_scale was given for {optimizer!r}",
-            "it needs a whole model, and an optimizer that does not group its parameters itself, unlike muon",
-            "leave it out, or give parameter groups with an lr of their own",
-        )
-    return scale
 
 
 def make_weight_decay_groups(model: nn.Module, weight_decay: float) -> list[dict[str, Any]]:
