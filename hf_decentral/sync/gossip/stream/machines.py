@@ -12,7 +12,7 @@ from torch import Tensor
 from hf_decentral.rounds import Round
 from hf_decentral.sync.gossip.averaging.base import Exchange
 from hf_decentral.sync.gossip.bucket import BucketTransfer, group_by_size
-from hf_decentral.sync.gossip.stream.rule import list_chunks
+from hf_decentral.sync.gossip.stream.rule import Chunk, list_chunks
 from hf_decentral.sync.gossip.stream.shared_model import view_chunk_of_weights
 from hf_decentral.sync.replicas.parameters import view_with_worker_axis
 from hf_decentral.sync.transport import Send, Transport
@@ -124,15 +124,18 @@ class MachineGroups:
         if not any(self._inside.get_in_neighbours(worker) for worker in transport.local):
             return
         shapes = [view_with_worker_axis(p, transport).shape[1:] for p in params]
-        batches = group_by_size(list_chunks(shapes), lambda x: x.rows * x.columns, _AVERAGE_ELEMENTS)
-        for chunks in batches:
-            views = [view_chunk_of_weights(params[chunk.parameter], chunk, transport) for chunk in chunks]
-            device = next((view.device for view in views if view.is_cuda), views[0].device)
-            flat = torch.cat([view.flatten(1).to(device) for view in views], 1)
-            mean = transport.start(Send(self._inside, flat, into=flat), step, _AVERAGE_BUCKET).result()
-            parts = torch.split(mean, [chunk.rows * chunk.columns for chunk in chunks], 1)
-            shaped = [part.view(view.shape) for part, view in zip(parts, views, strict=True)]
-            torch._foreach_copy_(views, shaped)
+        for chunks in group_by_size(list_chunks(shapes), lambda x: x.rows * x.columns, _AVERAGE_ELEMENTS):
+            self._average_chunks(params, chunks, transport, step)  # which frees its flat copy before the next
+
+    def _average_chunks(
+        self, params: Sequence[Tensor], chunks: Sequence[Chunk], transport: Transport, step: int
+    ) -> None:
+        views = [view_chunk_of_weights(params[chunk.parameter], chunk, transport) for chunk in chunks]
+        device = next((view.device for view in views if view.is_cuda), views[0].device)
+        flat = torch.cat([view.flatten(1).to(device) for view in views], 1)
+        mean = transport.start(Send(self._inside, flat, into=flat), step, _AVERAGE_BUCKET).result()
+        parts = torch.split(mean, [chunk.rows * chunk.columns for chunk in chunks], 1)
+        torch._foreach_copy_(views, [part.view(view.shape) for part, view in zip(parts, views, strict=True)])
 
 
 def _count_owners(machines: int) -> int:
