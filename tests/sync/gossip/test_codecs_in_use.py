@@ -167,6 +167,17 @@ def test_complex_parameters_are_refused_where_they_cannot_be_encoded(averaging: 
         decentralize(torch.optim.SGD([p]), "ring", averaging=averaging, transport=InMemoryTransport(WORKERS))
 
 
+@pytest.mark.parametrize("averaging", ["int8", "stream(4, 1)"])
+def test_a_complex_parameter_that_is_added_later_is_refused(averaging: str) -> None:
+    optimizer = torch.optim.SGD([torch.nn.Parameter(torch.ones(WORKERS, 3))])
+    decentralize(optimizer, "complete", averaging=averaging, transport=InMemoryTransport(WORKERS))
+    optimizer.step()
+    added = torch.nn.Parameter(torch.ones(WORKERS, 3, dtype=torch.complex64))
+    optimizer.add_param_group({"params": [added]})
+    with pytest.raises(SettingsError, match="(?i)complex parameters"):
+        optimizer.step()
+
+
 @pytest.mark.parametrize("averaging", ["int4", "bf16"])
 def test_a_state_that_tells_nothing_of_the_neighbours_lets_the_workers_meet_first(averaging: str) -> None:
     optimizer = on("ring", averaging)
