@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import math
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
@@ -38,7 +39,6 @@ from hf_decentral.sync.transport.link import rings, tags
 from hf_decentral.sync.transport.link.core import Link
 from hf_decentral.sync.transport.lost import WorkerStatusStore, summarize_distributed_error
 from hf_decentral.sync.transport.messages import gather
-from hf_decentral.sync.transport.sharded import Messages, compute_shard_length, run_sharded_two_host_average
 from hf_decentral.sync.transport.wire import Send, Transport
 from hf_decentral.topology.base import Topology
 from hf_decentral.topology.shards import ShardAssignment, find_sharded_rounds
@@ -50,6 +50,7 @@ if TYPE_CHECKING:
 _CPU_BACKEND = "gloo"
 _CONNECTING_BUCKET = -1  # so that no real bucket shares its receive buffers
 _transport_numbers = count()
+_Messages = Sequence[tuple[int, Tensor]]  # a worker, and the vector to send to it or receive from it
 
 
 class _RoundPeers(NamedTuple):
@@ -319,7 +320,7 @@ class ProcessTransport:
     ) -> PendingExchange:
         """Start averaging a payload over a group of workers with one All-Reduce."""
         payload = request.payload
-        buffer = self._get_receive_buffer(bucket, 0, payload, payload.dtype)
+        buffer = self._get_receive_buffer(bucket, 0, payload)
         if request.copied_to is None or request.copied_to.data_ptr() != buffer.data_ptr():
             buffer.copy_(payload)
         others = tuple(worker for worker in group if worker != self.local[0])
@@ -340,9 +341,7 @@ class ProcessTransport:
         round = request.round
         payload = request.payload
         senders, receivers, _ = peers
-        inbox = [
-            self._get_receive_buffer(bucket, index, payload, payload.dtype) for index in range(len(senders))
-        ]
+        inbox = [self._get_receive_buffer(bucket, index, payload) for index in range(len(senders))]
         self._add_sent_bytes(len(receivers) * payload.numel() * payload.element_size())
         outbox = [(peer, payload) for peer in receivers]
         waits = self._start_sends_and_receives(
@@ -363,37 +362,51 @@ class ProcessTransport:
     def _start_hierarchical_average(
         self, request: Send, shards: ShardAssignment, step: int, bucket: int
     ) -> PendingExchange:
-        """Start a hierarchical average over two hosts, in which each worker sends only its own slice of the
-        payload to the other host.
+        """Start averaging over two hosts: reduce-scatter the payload inside this host, average this worker's
+        slice with the other host's, and all-gather the slices inside the host.
+
+        Inside the host, each slice goes point to point to the worker that sums it. That sends as few bytes as
+        a collective, takes one step, needs no process group, and identifies a lost worker. Half precision is
+        summed in float32, and rounded once for the host and once for both hosts.
         """
         payload = request.payload
-        host_workers = len(shards.inside)
-        slice_length = compute_shard_length(payload.numel(), host_workers)
-        local_rank = shards.inside.index(self.local[0])
-        own_length = min(slice_length, max(0, payload.numel() - local_rank * slice_length))
+        inside = shards.inside
+        local_rank = inside.index(self.local[0])
+        others = [k for k in range(len(inside)) if k != local_rank]
+        size = math.ceil(payload.numel() / len(inside))  # the last slices may be shorter
+        own_length = min(size, max(0, payload.numel() - local_rank * size))
+
         # A worker sends each slice to the worker of its host that sums it. It then sends the sum of its own
         # slice to those workers, and to one on the other host.
-        sum_receivers = host_workers if shards.across else host_workers - 1
+        sum_receivers = len(inside) if shards.across else len(others)
         sent_elements = payload.numel() - own_length + sum_receivers * own_length
         self._add_sent_bytes(sent_elements * payload.element_size())
-        buffer = self._get_receive_buffer(
-            bucket, -1, payload, payload.dtype, (host_workers + 1) * slice_length
-        )[0]
 
-        def send_and_receive(phase: int, inbox: Messages, outbox: Messages) -> None:
+        # The slots of this host's workers finally hold the average. The last receives from the other host.
+        buffer = self._get_receive_buffer(bucket, -1, payload, (len(inside) + 1) * size)[0]
+
+        def swap(phase: int, inbox: _Messages, outbox: _Messages) -> None:
             waits = self._start_sends_and_receives(step, bucket, phase, inbox, outbox)
             self._wait_for_work(waits, step, payload)
 
-        work = partial(
-            run_sharded_two_host_average,
-            payload[0],
-            shards,
-            local_rank,
-            buffer,
-            send_and_receive,
-            self._weighted_sum,
-        )
-        wait_for_messages = self.run_in_background(work, payload)
+        def run() -> None:
+            flat = payload[0]
+            parts = [flat[k * size : (k + 1) * size] for k in range(len(inside))]
+            slots = [buffer[k * size : (k + 1) * size] for k in range(len(inside) + 1)]
+            received = [slot[:own_length] for slot in slots]
+            own = received[local_rank].copy_(parts[local_rank])
+            swap(1, [(inside[k], received[k]) for k in others], [(inside[k], parts[k]) for k in others])
+            self._weighted_sum(received[:-1], [1 / len(inside)] * len(inside), own)
+
+            if shards.across:
+                partner = shards.across[local_rank]
+                swap(2, [(partner, received[-1])], [(partner, own)])
+                self._weighted_sum([own, received[-1]], [1 - shards.weight, shards.weight], own)
+
+            inbox = [(inside[k], slots[k][: len(parts[k])]) for k in others]
+            swap(3, inbox, [(inside[k], own) for k in others])
+
+        wait_for_messages = self.run_in_background(run, payload)
         average = buffer[: payload.numel()].unsqueeze(0)
         into = request.into
         return PendingExchange(
@@ -416,7 +429,7 @@ class ProcessTransport:
             byte_counts[next_worker] += compute_ring_traffic_factor(len(group)) * tensor.nbytes
 
     def _start_sends_and_receives(
-        self, step: int, bucket: int, phase: int, inbox: Messages, outbox: Messages
+        self, step: int, bucket: int, phase: int, inbox: _Messages, outbox: _Messages
     ) -> Waits:
         """Start the point-to-point receives of ``inbox`` and then the sends of ``outbox``, both ``(worker,
         tensor)`` pairs, and return their work handles. Empty tensors are skipped.
@@ -463,14 +476,14 @@ class ProcessTransport:
         return wait() if is_on_gossip_stream() else self._waiter.time_cuda_stream_wait(wait)
 
     def _get_receive_buffer(
-        self, bucket: int, buffer_index: int, like: Tensor, dtype: torch.dtype, length: int | None = None
+        self, bucket: int, buffer_index: int, like: Tensor, length: int | None = None
     ) -> Tensor:
         """Return a bucket's reusable receive buffer number ``buffer_index``, allocating it on first use."""
         shape = like.shape if length is None else torch.Size((1, length))
-        buffer = self._receive_buffers.get((bucket, buffer_index, dtype))
+        buffer = self._receive_buffers.get((bucket, buffer_index, like.dtype))
         if buffer is None or buffer.shape != shape or buffer.device != like.device:
-            buffer = like.new_empty(shape, dtype=dtype)
-            self._receive_buffers[bucket, buffer_index, dtype] = buffer
+            buffer = like.new_empty(shape)
+            self._receive_buffers[bucket, buffer_index, like.dtype] = buffer
         return buffer
 
     def run_in_background[T](self, work: Callable[[], T], like: Tensor | None = None) -> Callable[[], T]:
