@@ -136,13 +136,6 @@ def get_own_decoded_payload(request: Send) -> Tensor:
     return payload if into is None or into is payload else into.copy_(payload)
 
 
-def divide_sum_by_workers(request: Send, total: Tensor, workers: int) -> Tensor:
-    """Divide an all-reduced sum by the number of workers, and return the mean, in ``request.into`` if that is
-    set.
-    """
-    return torch.mul(total, 1.0 / workers, out=total if request.into is None else request.into)
-
-
 def sum_without_scaling(
     payload: Tensor, terms: Sequence[tuple[Tensor, float]], combine: WeightedSumCalculator
 ) -> UnscaledSum | None:

@@ -23,7 +23,6 @@ from hf_decentral.sync.transport.background import BackgroundThread, is_on_gossi
 from hf_decentral.sync.transport.combine import (
     HALF_DTYPES,
     WeightedSumCalculator,
-    divide_sum_by_workers,
     get_own_decoded_payload,
     sum_received_payloads,
     sum_without_scaling,
@@ -140,6 +139,7 @@ class ProcessTransport:
             worker for worker, ranks in enumerate(ranks_by_worker) if dist.get_rank() in ranks
         )
         self.shard_group = ranks_by_worker[self.local[0]]
+        self._other_workers = tuple(worker for worker in range(self.workers) if worker != self.local[0])
 
         self._groups: dict[tuple[int, ...], Any] = {}
         self._shard_assignments: dict[str, ShardAssignment] = {}
@@ -179,7 +179,7 @@ class ProcessTransport:
 
     def translate_errors(self) -> AbstractContextManager[None]:
         """Return a context that turns a broken connection to any worker into a :class:`PeerLost`."""
-        return self._waiter.translate_errors(self._list_other_workers(), -1)
+        return self._waiter.translate_errors(self._other_workers, -1)
 
     @property
     def _process_groups(self) -> TransportGroups:
@@ -284,9 +284,13 @@ class ProcessTransport:
         if peers.group in self._groups and request.codec is None:
             # Our reduce-scatter replaces torch's All-Reduce where that is slower: it uses only one TCP
             # connection, and sends half precision as float32.
-            if (self._link and self._link.is_striped) or request.payload.dtype in HALF_DTYPES:
-                return self._start_reduce_scatter_average(request, peers, step, bucket)
-            return self._start_all_reduce(request, peers.group, step, bucket)
+            is_striped = self._link is not None and self._link.is_striped
+            if not is_striped and request.payload.dtype not in HALF_DTYPES:
+                return self._start_all_reduce(request, peers.group, step, bucket)
+            # Two workers swap whole payloads, which costs the same bytes in one message instead of two.
+            if len(peers.group) != 2:
+                one_host = ShardAssignment(peers.group, (), 0.0)
+                return self._start_hierarchical_average(request, one_host, step, bucket)
         return self._start_point_to_point(request, peers, step, bucket)
 
     def _start_gather(self, request: Send, peers: _RoundPeers, step: int, bucket: int) -> PendingExchange:
@@ -303,18 +307,6 @@ class ProcessTransport:
         wait_for_messages = cache(partial(self._wait_for_work, waits, step, payload))
         return PendingExchange(request.round, wait_for_messages, lambda: into)
 
-    def _start_reduce_scatter_average(
-        self, request: Send, peers: _RoundPeers, step: int, bucket: int
-    ) -> PendingExchange:
-        """Start averaging a payload over a group, in which each worker sums one slice and sends it to the
-        rest.
-        """
-        # Between two workers, swapping whole payloads costs the same bytes as a reduce-scatter and an
-        # all-gather, and takes one message each instead of two.
-        if len(peers.group) == 2:
-            return self._start_point_to_point(request, peers, step, bucket)
-        return self._start_hierarchical_average(request, ShardAssignment(peers.group, (), 0.0), step, bucket)
-
     def _start_all_reduce(
         self, request: Send, group: tuple[int, ...], step: int, bucket: int
     ) -> PendingExchange:
@@ -328,7 +320,8 @@ class ProcessTransport:
             work = dist.all_reduce(buffer, group=self._groups[group], async_op=True)
         self._add_sent_bytes(compute_ring_traffic_factor(len(group)) * buffer.nbytes)
         self._add_ring_all_reduce_bytes(self.sent_to, group, buffer)
-        compute_result = partial(divide_sum_by_workers, request, buffer, len(group))
+        mean = buffer if request.into is None else request.into
+        compute_result = partial(torch.mul, buffer, 1.0 / len(group), out=mean)
         wait_for_messages = cache(partial(self._wait_for_work, [(others, work)], step, payload))
         get_unscaled_sum = partial(UnscaledSum, buffer, 1.0 / len(group), is_summed_in_place=True)
         return PendingExchange(request.round, wait_for_messages, compute_result, get_unscaled_sum)
@@ -493,7 +486,7 @@ class ProcessTransport:
         if self.uses_nccl and (like is None or like.is_cuda):
             return partial(self._run_and_time_cuda_stream_wait, run_on_side_stream(work))
         job = self._background.submit_for(like, work)
-        wait = partial(self._waiter.wait_for_background_job, job, self._list_other_workers())
+        wait = partial(self._waiter.wait_for_background_job, job, self._other_workers)
         return (
             partial(self._run_and_time_cuda_stream_wait, wait) if like is not None and like.is_cuda else wait
         )
@@ -575,10 +568,8 @@ class ProcessTransport:
 
     def make_peer_lost_error(self, error: Exception) -> PeerLost:
         """Return an error that names the lost worker, for a failed collective of torch or the script."""
-        self._notes.post_waiting_status(-1, self._list_other_workers())
-        return self._notes.make_peer_lost_error(
-            self._list_other_workers(), -1, summarize_distributed_error(error)
-        )
+        self._notes.post_waiting_status(-1, self._other_workers)
+        return self._notes.make_peer_lost_error(self._other_workers, -1, summarize_distributed_error(error))
 
     def shorten_deadline(self, seconds: float) -> None:
         """Make waits for other workers time out ``seconds`` from now. NCCL waits are unaffected, since they
@@ -620,9 +611,6 @@ class ProcessTransport:
             self._receive_buffers = {}
             self._weighted_sum = WeightedSumCalculator()
             self._link = None
-
-    def _list_other_workers(self) -> tuple[int, ...]:
-        return tuple(worker for worker in range(self.workers) if worker != self.local[0])
 
 
 def open_transport(comm_timeout: float, mesh: DeviceMesh | None) -> ProcessTransport:
