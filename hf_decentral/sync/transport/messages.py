@@ -34,7 +34,7 @@ from hf_decentral.errors import MismatchError, join_worker_messages
 from hf_decentral.sync.transport.link import rings
 from hf_decentral.sync.transport.link.channel import Channel
 
-MAX_BYTES = 2**31
+MAX_BYTES = 2**31  # of one process's message in a gather; checked before memory is allocated for it
 _LENGTH = struct.Struct("<Q")
 # A gather's header holds the message's length, and whether an error's text replaces the message.
 _HEADER = struct.Struct("<Q?")
@@ -204,27 +204,18 @@ def gather_if_distributed(value: Any) -> list[Any]:
     return gather(value) if dist.is_initialized() else [value]
 
 
-def gather(
-    value: Any,
-    group: Any = None,
-    *,
-    device: torch.device | None = None,
-    max_bytes: int = MAX_BYTES,
-    mailbox: Channel | None = None,
-) -> list[Any]:
+def gather(value: Any, group: Any = None, *, mailbox: Channel | None = None) -> list[Any]:
     """Gather a Python value from all ranks of a group without pickle, and return the values in the order of
     ranks. Collective.
 
     Args:
         group: None is the default group.
-        device: where the group's tensors must be; by default the CPU, if its backend allows that.
-        max_bytes: the largest message of one process; checked before memory is allocated for it.
         mailbox: a channel on the group, with which a small value takes half a round trip.
 
     Raises:
         MismatchError: on every process, if a value cannot be sent or is too large.
     """
-    device = device or get_group_device(group)
+    device = get_group_device(group)
     try:
         encoded = encode(value)
         failed = False
@@ -243,12 +234,12 @@ def gather(
         size, failed = _HEADER.unpack_from(frame)
         sizes.append(size)
         messages.append(frame[_HEADER.size :][:size])
-        if failed or size > max_bytes:
+        if failed or size > MAX_BYTES:
             problems[rank] = messages[-1].decode(errors="replace") if failed else f"{size} bytes"
     if problems:
         raise MismatchError(
             f"a value cannot be gathered ({join_worker_messages(problems)})",
-            f"expected at most {max_bytes} bytes of {_SUPPORTED_TYPES_TEXT}; nothing is pickled",
+            f"expected at most {MAX_BYTES} bytes of {_SUPPORTED_TYPES_TEXT}; nothing is pickled",
             "convert other objects to a dict, and gather large tensors with torch.distributed.all_gather",
         )
 
@@ -290,14 +281,10 @@ def _gather_bytes(
         local_bytes = torch.frombuffer(bytearray(data.ljust(size, b"\0")), dtype=torch.uint8).to(device)
         if mailbox is not None:
             received = local_bytes.repeat(dist.get_world_size(group), 1)
-            # CPU messages are sent without their padding, which would slow down a step of streamed gossip.
-            if local_bytes.is_cpu:
-                peers = mailbox.link.peers
-                sends = [(peer, local_bytes[: len(data)]) for peer in peers]
-                receives = [(peer, received[peer]) for peer in peers]
-                mailbox.start(receives, sends, recurs=True, capacity=size).wait()
-            else:
-                mailbox.start_all_to_all(received, received.clone(), recurs=True).wait()
+            # Messages are sent without their padding, which would slow down a step of streamed gossip.
+            sends = [(peer, local_bytes[: len(data)]) for peer in mailbox.link.peers]
+            receives = [(peer, received[peer]) for peer in mailbox.link.peers]
+            mailbox.start(receives, sends, recurs=True, capacity=size).wait()
         elif size <= _SMALL_BYTES:
             received = _all_gather_small_tensor(local_bytes, group)
         else:

@@ -12,6 +12,7 @@ from datetime import date, datetime, timedelta
 from decimal import Decimal
 from fractions import Fraction
 from pathlib import Path
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -83,8 +84,11 @@ def _gathers(rank):
             assert gather("x" * (size + rank)) == ["x" * (size + other) for other in range(3)]
     with pytest.raises(MismatchError, match="worker 1: .*function"):
         gather([message] if rank == 1 else 0)
-    with pytest.raises(MismatchError, match=r"\(worker 2: 2010 bytes\)"):
-        gather("x" * 1000 * rank, max_bytes=1500)
+    with (
+        patch("hf_decentral.sync.transport.messages.MAX_BYTES", 1500),
+        pytest.raises(MismatchError, match=r"\(worker 2: 2010 bytes\)"),
+    ):
+        gather("x" * 1000 * rank)
     transport = ProcessTransport()
     with pytest.raises(MismatchError, match="worker 1: .*function"):  # nobody is lost
         transport.gather([message] if rank == 1 else 0)

@@ -68,26 +68,26 @@ class Channel:
 
         return Transfer([*(work for _, _, work in incoming), *outgoing], copy_early_messages)
 
-    def start_all_to_all(self, output: Tensor, input: Tensor, recurs: bool = False) -> Handle:
+    def start_all_to_all(self, output: Tensor, input: Tensor) -> Handle:
         """Start sending part ``k`` of ``input`` to rank ``k``, and receiving its part of ``output``."""
         if not input.is_cuda:
-            return self._start_cpu_all_to_all(output, input, recurs)
+            return self._start_cpu_all_to_all(output, input)
 
         def start(inputs: list[Tensor], outputs: list[Tensor]) -> Callable[[], None]:
-            transfer = self._start_cpu_all_to_all(outputs[0], inputs[0], recurs)
+            transfer = self._start_cpu_all_to_all(outputs[0], inputs[0])
             # The link's timeout is passed, since gloo's default may be the shorter one for connecting.
             return partial(transfer.wait, self.link.timeout)
 
         return self._stager.submit(start, [input], [output])
 
-    def _start_cpu_all_to_all(self, output: Tensor, input: Tensor, recurs: bool) -> Transfer:
+    def _start_cpu_all_to_all(self, output: Tensor, input: Tensor) -> Transfer:
         link = self.link
         received = output.view(-1).tensor_split(link.size)
         sent = input.view(-1).tensor_split(link.size)
         received[link.rank].copy_(sent[link.rank])
         receives = [(peer, received[peer]) for peer in link.peers]
         sends = [(peer, sent[peer]) for peer in link.peers]
-        return self.start(receives, sends, recurs)
+        return self.start(receives, sends)
 
     def send(self, peer: int, tensor: Tensor, capacity: int | None = None) -> Handle:
         """Start to send a tensor. Unless striped, it may be shorter than the receiver's ``capacity``."""
