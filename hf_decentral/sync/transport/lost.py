@@ -21,13 +21,14 @@ import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore
 
 from hf_decentral.errors import DivergenceError, PeerLost, get_output_id, shorten_duplicate_error
-from hf_decentral.sync.transport.link.errors import LINK_FAILED, LinkError
 
 NOTE_SECONDS = 0.5  # a worker posts its note once it has waited so long, and renews it as often
 _PATIENCE_SECONDS = 6 * NOTE_SECONDS  # twice what a worker that begins to wait needs to post and renew it
 _FAILED = "witness"
 _WAITING = "waits"
 _ENDED = "ended"
+# Begins the text of a LinkError. Only the text survives torch's futures, which drop the class.
+_LINK_FAILED = "the link between workers failed"
 # Cut from gloo's messages: its source location, and its guess at the reason, which the notes replace.
 _GLOO_SOURCE = re.compile(r"^(?:Got the following error when running the callback: \w+: )*\[[^\]]*\] ")
 _GLOO_GUESS = re.compile(r"\. This is typically caused by .*$")
@@ -37,13 +38,24 @@ _CONNECTION_ERROR = re.compile(
     r"|nccl (?:(?:last )?error|communicator|operation timed)"
     r"|operation timed out!|connection (?:closed|reset) by peer|timeout caused pair closure"
     r"|timed out waiting \d+ms|socket (?:unexpectedly )?closed|pair is not connected"
-    f"|{LINK_FAILED}",
+    f"|{_LINK_FAILED}",
     re.I,
 )
 # From torch 2.15 on, NCCL's errors have a description in place of their name.
 _LOCAL_ERROR = re.compile(
     r"ncclInvalid|ncclUnhandledCudaError|out of memory|unhandled cuda error|invalid \w+ \(run with NCCL_DEBUG"
 )
+
+
+class LinkError(RuntimeError):
+    """Raised when a wait on a link times out, or a closed link is used.
+
+    Callers treat it like gloo's errors for a broken connection, and raise an error for the user in its place.
+    """
+
+    def __str__(self) -> str:
+        """Return the cause, after the words by which a quoted error is recognized."""
+        return f"{_LINK_FAILED}: {super().__str__()}"
 
 
 def is_connection_error(error: Exception) -> bool:

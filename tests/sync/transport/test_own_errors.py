@@ -9,9 +9,8 @@ import torch.distributed as dist
 from hf_decentral.errors import PeerLost
 from hf_decentral.sync.transport import ProcessTransport
 from hf_decentral.sync.transport.link.core import Link
-from hf_decentral.sync.transport.link.errors import LinkError
 from hf_decentral.sync.transport.link.staging import HostBuffers, StagedWork
-from hf_decentral.sync.transport.lost import is_connection_error
+from hf_decentral.sync.transport.lost import LinkError, is_connection_error
 from tests.processes import run
 
 HINT = "(run with NCCL_DEBUG=WARN for details)"

@@ -5,5 +5,4 @@ chunks.py    state of any size through small buffers
 channel.py   Channel: the messages of one kind in order, with receives posted early
 core.py      Link: sends and receives by peer and tag (stripes.py, compression.py, staging.py)
 tags.py      the tags of each kind of message
-errors.py    LinkError: a timeout, or the use of a closed link
 """

@@ -19,8 +19,8 @@ import torch.distributed as dist
 from torch import Tensor
 
 from hf_decentral.sync.transport.link import compression, stripes, tags
-from hf_decentral.sync.transport.link.errors import LinkError
 from hf_decentral.sync.transport.link.staging import Stager
+from hf_decentral.sync.transport.lost import LinkError
 from hf_decentral.utils.launched import read_launch_info
 
 MIN_STRIPE_BYTES = 1 << 13

@@ -14,7 +14,7 @@ from torch import Tensor
 from torch._C._distributed_c10d import Work
 
 from hf_decentral.sync.transport.background import BackgroundThread, get_copy_stream
-from hf_decentral.sync.transport.link.errors import LinkError
+from hf_decentral.sync.transport.lost import LinkError
 
 logger = logging.getLogger(__name__)
 
