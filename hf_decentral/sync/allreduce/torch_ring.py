@@ -31,17 +31,20 @@ class AutoFormatHook:
 
     Args:
         group: the ring's; None if the link needs the reducer's several connections.
+        itemsize: that of the gradients.
     """
 
     def __init__(
         self,
         reducer: QuantizedAllReduce,
         group: Any,
+        itemsize: int,
         has_low_latency: bool,
         count_bytes: Callable[[float], None],
     ) -> None:
         self._reducer = reducer
         self._group = group
+        self._itemsize = itemsize
         self._script_hook: TorchHook | None = None
         self._ring_formats: set[str] = set()
         if group is not None:
@@ -49,17 +52,13 @@ class AutoFormatHook:
         self._count_bytes = weakref.WeakMethod(count_bytes)
         self._means: list[torch.futures.Future[Tensor]] = []
 
-    def compete_with(self, hook: TorchHook, itemsize: int) -> None:
-        """Let a script's hook send ``plain``, so that another format must be faster than it.
-
-        Args:
-            itemsize: that of the gradients.
-        """
+    def compete_with(self, hook: TorchHook) -> None:
+        """Let a script's hook send ``plain``, so that another format must be faster than it."""
         self._script_hook = hook
         self._ring_formats.add(PLAIN)
         mean = self._reducer._mean
         shapes = list(mean._shapes.values())
-        mean.get_conditions = partial(_add_script_hook, mean.get_conditions, hook, shapes, itemsize)
+        mean.get_conditions = partial(_add_script_hook, mean.get_conditions, hook, shapes, self._itemsize)
 
     def __call__(self, bucket: Any) -> torch.futures.Future[Tensor]:
         """Start averaging a bucket, and return a future for the result."""

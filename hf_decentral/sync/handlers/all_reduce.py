@@ -69,8 +69,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 _LARGE_BUFFER_BYTES = 4_000_000
-Hook = Callable[[Any], torch.futures.Future[Tensor]]
-TakeTorchHook = Callable[[Any, TorchHook], Hook]
 
 
 class AllReduceHandler(SyncHandler):
@@ -112,38 +110,38 @@ class AllReduceHandler(SyncHandler):
         """Register the DDP communication hook that averages the model's gradients: plain, in bf16, or
         quantized.
         """
+        hook_state = _CommHookState(self, model)
         synchronizer = find_synchronizer(model)
-        group = synchronizer.averager.group if synchronizer else None
-        hook: Hook = partial(_average_unquantized, group, self.config.averaging)
-        take_torch_hook: TakeTorchHook = _keep_our_hook if self._wire_dtype else _use_torch_hook
-        if self._should_quantize():
-            reducer = self._create_quantized_all_reduce(model)
-            if synchronizer and self.adds_bucket_views and model.device.type == "cuda":
-                synchronizer.averager.free_buckets_with_gradients()
-            reducer.prepare_ddp_model(model)
-            hook = reducer.reduce
-            take_torch_hook = _keep_our_hook
-            if synchronizer and model.bucket_bytes_cap_default:
-                from hf_decentral.sync.allreduce.buckets import suggest_bucket_mb
+        if not self._should_quantize():
+            group = synchronizer.averager.group if synchronizer else None
+            dtype = torch.bfloat16 if self.config.averaging == "bf16" else None
+            hook_state.hook = partial(average_bucket, group, dtype=dtype)
+            hook_state.is_plain = self._wire_dtype is None
+            model.register_comm_hook(hook_state, comm_hook)
+            return
 
-                megabytes = min(self.config.bucket_mb, suggest_bucket_mb(model))
-                self._quantized_buckets[reducer] = weakref.ref(model), round(megabytes * 2**20)
-            if self.config.averaging == AUTO_FORMAT:
-                from hf_decentral.sync.allreduce.torch_ring import AutoFormatHook
+        reducer = self._create_quantized_all_reduce(model)
+        if synchronizer and self.adds_bucket_views and model.device.type == "cuda":
+            synchronizer.averager.frees_buckets = True
+        reducer.prepare_ddp_model(model)
+        hook_state.hook = reducer.reduce
+        if synchronizer and model.bucket_bytes_cap_default:
+            from hf_decentral.sync.allreduce.buckets import suggest_bucket_mb
 
-                ring = None
-                if self._may_use_torch_ring(model):
-                    with self.translate_errors():
-                        ring = create_ring_group(model, self.config.comm_timeout)
-                hook = AutoFormatHook(reducer, ring, self.state.has_low_latency, self.traffic.add_ring_bytes)
-                itemsize = max(param.itemsize for param in model.parameters() if param.requires_grad)
-                take_torch_hook = partial(_compete_with_torch_hook, self.state, itemsize)
+            megabytes = min(self.config.bucket_mb, suggest_bucket_mb(model))
+            self._quantized_buckets[reducer] = weakref.ref(model), round(megabytes * 2**20)
 
-        schedule_check = weakref.WeakMethod(self._schedule_replica_check)
-        on_reduction = partial(_call_weak_method, schedule_check, weakref.ref(model))
-        should_reduce = self._make_should_reduce_callback(model)
-        hook_state = _CommHookState(hook, should_reduce, on_reduction, take_torch_hook)
-        hook_state.yields_to_script = self.state.began_under_auto
+        if self.config.averaging == AUTO_FORMAT:
+            from hf_decentral.sync.allreduce.torch_ring import AutoFormatHook
+
+            ring = None
+            if self._may_use_torch_ring(model):
+                with self.translate_errors():
+                    ring = create_ring_group(model, self.config.comm_timeout)
+            itemsize = max(param.itemsize for param in model.parameters() if param.requires_grad)
+            hook_state.hook = hook_state.auto_hook = AutoFormatHook(
+                reducer, ring, itemsize, self.state.has_low_latency, self.traffic.add_ring_bytes
+            )
         model.register_comm_hook(hook_state, comm_hook)
 
     def _may_use_torch_ring(self, model: nn.Module) -> bool:
@@ -587,74 +585,59 @@ def _warn_if_ddp_sends_large_buffers(ddp: DistributedDataParallel) -> None:
         )
 
 
-def _average_unquantized(group: Any, averaging: str, bucket: Any) -> torch.futures.Future[Tensor]:
-    return average_bucket(group, bucket, torch.bfloat16 if averaging == "bf16" else None)
-
-
 class _CommHookState:
     """The state object of DDP's communication hook, which either averages a gradient bucket over the workers
     or returns it unchanged.
 
-    DDP holds it in C++, unseen by the garbage collector, so it must not refer to the model.
+    DDP holds it in C++, unseen by the garbage collector, so it refers to the model and handler only weakly.
 
     Attributes:
+        hook: starts to average a bucket.
+        auto_hook: the same, if that chooses a format.
+        is_plain: whether ``hook`` compresses nothing.
         yields_to_script: whether a script may register a hook of its own in place of this one.
     """
 
+    hook: Callable[[Any], torch.futures.Future[Tensor]]
+    auto_hook: AutoFormatHook | None = None
+    is_plain = False
     yields_to_script = False
 
-    def __init__(
-        self,
-        hook: Hook,
-        should_reduce: Callable[[], bool],
-        on_reduction: Callable[[], None],
-        take_torch_hook: TakeTorchHook,
-    ) -> None:
-        self._take_torch_hook = take_torch_hook
-        self._hook = hook
-        self._should_reduce = should_reduce
-        self._on_reduction = on_reduction
+    def __init__(self, handler: AllReduceHandler, model: DistributedDataParallel) -> None:
+        self.yields_to_script = handler.state.began_under_auto
+        self._run_state = handler.state
+        self._handler = weakref.ref(handler)
+        self._model = weakref.ref(model)
+        self._should_reduce = handler._make_should_reduce_callback(model)
         self._reduces = False
 
     def take_torch_hook(self, hook: TorchHook) -> None:
         """Run a compression hook that the script registers, compete with it, or replace it."""
-        self._hook = self._take_torch_hook(self._hook, hook)
+        if self.is_plain:
+            self.hook = hook
+        elif self.auto_hook is not None:
+            self.auto_hook.compete_with(hook)
+            self._run_state.script_hook = hook.name
+        else:
+            hook.warn_of_replacement()
 
     @_disable_dynamo
     def reduce(self, bucket: Any) -> torch.futures.Future[Tensor]:
         if bucket.index() == 0:
             self._reduces = self._should_reduce()
-            if self._reduces:
-                self._on_reduction()
+            handler = self._handler()
+            model = self._model()
+            if self._reduces and handler is not None and model is not None:
+                handler._schedule_replica_check(model)
+
         if self._reduces:
-            return self._hook(bucket)
+            return self.hook(bucket)
         future = make_gradient_future(bucket.buffer())
         future.set_result(bucket.buffer())
         return future
 
     def __getstate__(self) -> dict[str, Any]:
         return {}  # DDP pickles its hooks, but its copy does not call them
-
-
-def _use_torch_hook(ours: Hook, theirs: TorchHook) -> Hook:
-    return theirs
-
-
-def _keep_our_hook(ours: Hook, theirs: TorchHook) -> Hook:
-    theirs.warn_of_replacement()
-    return ours
-
-
-def _compete_with_torch_hook(state: RunState, itemsize: int, ours: AutoFormatHook, theirs: TorchHook) -> Hook:
-    ours.compete_with(theirs, itemsize)
-    state.script_hook = theirs.name
-    return ours
-
-
-def _call_weak_method(method_ref: Callable[[], Any], model_ref: Callable[[], Any]) -> None:
-    method = method_ref()
-    if method is not None:
-        method(model_ref())
 
 
 def _get_run_conditions(

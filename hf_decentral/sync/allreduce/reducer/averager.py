@@ -52,7 +52,8 @@ class BucketAverager:
     Attributes:
         parameters: those whose gradients are averaged.
         group: the process group of the plain All-Reduce.
-        frees_buckets: see :meth:`free_buckets_with_gradients`.
+        frees_buckets: whether each bucket's memory is left to the gradients that view it, so that
+            ``zero_grad()`` frees it. They then always take one copy of the weights less than under DDP.
         passes: how often the gradients have been averaged.
         has_averaged: whether the first backward pass is over. That pass sends no bucket early, since it
             shows which parameters are trained, and which gradients come from reentrant checkpoints.
@@ -77,13 +78,6 @@ class BucketAverager:
         self.is_applied = True
         self._is_presumed = self._was_presumed = False  # of this exchange, and of the one before
         self._build_buckets()
-
-    def free_buckets_with_gradients(self) -> None:
-        """Leave each bucket's memory to the gradients that view it, so that ``zero_grad()`` frees it.
-
-        Gradients and buckets then take one copy of the weights less than under DDP, at any time of a step.
-        """
-        self.frees_buckets = True
 
     def divide_first_bucket(self) -> None:
         """Begin with several buckets, if they are freed. DDP's one for all would be allocated beside all
