@@ -26,7 +26,7 @@ from hf_decentral.job.elastic.handler import ElasticHandler
 from hf_decentral.job.elastic.names import describe_host, describe_hosts, get_elastic_flag
 from hf_decentral.job.elastic.state import PersistentBuffers
 from hf_decentral.sync.allreduce.mean import decode_choice
-from hf_decentral.sync.handlers.parts.checkpoints import CheckpointSupport
+from hf_decentral.sync.handlers.base import CheckpointSupport
 from hf_decentral.sync.replicas import replicas
 from hf_decentral.sync.replicas.backward import call_after_gradients_are_averaged
 from hf_decentral.sync.replicas.ddp import average_bucket, comm_hook

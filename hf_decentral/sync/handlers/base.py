@@ -21,19 +21,20 @@ from hf_decentral.sync.gossip.averaging.rules import mark_ddp_ignored_tensors
 from hf_decentral.sync.gossip.stream.streams import Streams
 from hf_decentral.sync.handlers.config import SyncConfig
 from hf_decentral.sync.handlers.earlier_trainings import record_end_of_training
-from hf_decentral.sync.handlers.parts.checkpoints import CheckpointSupport
-from hf_decentral.sync.handlers.parts.ddp_group import DDPGroup
 from hf_decentral.sync.handlers.parts.look_ahead import LookAheadOffsets
 from hf_decentral.sync.handlers.parts.messages import SmallMessages
 from hf_decentral.sync.handlers.parts.traffic import Traffic
 from hf_decentral.sync.handlers.state import RunState
 from hf_decentral.sync.handlers.tally import StepStatistics
+from hf_decentral.sync.replicas import replicas
 from hf_decentral.sync.replicas.parameters import (
     find_trained_models,
     forward_step_hooks_to_inner_optimizer,
     get_script_optimizer,
+    get_trainable_shards,
 )
 from hf_decentral.sync.transport import ProcessTransport, messages
+from hf_decentral.sync.transport.groups import create_ring_group
 from hf_decentral.sync.transport.lost import (
     WorkerStatusStore,
     is_connection_error,
@@ -43,6 +44,7 @@ from hf_decentral.sync.transport.processes import gather_from_all_processes
 
 if TYPE_CHECKING:
     from hf_decentral.sync.allreduce.hooks import QuantizedAllReduce
+    from hf_decentral.sync.allreduce.reducer.join import NodeJoin
     from hf_decentral.sync.gossip.handle import Gossip
     from hf_decentral.sync.gossip.reads.model import OneModel
     from hf_decentral.sync.transport.nodes import Node
@@ -89,7 +91,7 @@ class SyncHandler:
         # streamed gossip before a slow one.
         self.full_average_context: Callable[[], AbstractContextManager[None]] = nullcontext
 
-        # The handler delegates to these helpers, most of which are defined in parts/.
+        # The handler delegates to these helpers, which are defined below and in parts/.
         self.traffic = Traffic(self)
         self.messages = SmallMessages(self)
         self.ddp = DDPGroup(self)
@@ -341,6 +343,71 @@ class SyncHandler:
             if isinstance(handle.transport, ProcessTransport):
                 return handle.transport
         return self.messages.transport_if_open
+
+
+class DDPGroup:
+    """The processes with which DDP averages this one's gradients: all, unless a node is one worker."""
+
+    def __init__(self, handler: SyncHandler) -> None:
+        self.handler = handler
+
+    @property
+    def is_used(self) -> bool:
+        """Whether models are wrapped in DistributedDataParallel."""
+        return self.handler.reduces_gradients
+
+    def open_join(self) -> NodeJoin | None:
+        """Return the object that lets a node's processes run unequal numbers of backward passes.
+
+        Each training needs a new one. It is None unless a node is one worker. Collective.
+        """
+        return None
+
+    def release(self) -> None:
+        """Free a node's group, once the handler is closed and trains no further model. Collective."""
+
+    def create_process_group(self, model: DistributedDataParallel) -> Any:
+        """Return a new group of these processes, for a model's gradients. Collective."""
+        return create_ring_group(model, self.handler.config.comm_timeout)
+
+    def gather(self, value: Any) -> list[Any]:
+        """Return a value of each of these processes. Collective among them."""
+        return self.handler.gather(value)
+
+    def set_averaged_parameters(self, module: nn.Module, params: Mapping[str, Tensor]) -> None:
+        """Expect other parameters from the model inside a DDP wrapper, as after unfreezing. Collective."""
+        for ddp_model, reducer in self.handler.quantized_reducers.items():
+            if ddp_model.module is module:
+                reducer.set_parameters(params)
+
+
+class CheckpointSupport:
+    """Makes a worker's weights and optimizer state ready for a checkpoint, and checks them."""
+
+    def __init__(self, handler: SyncHandler) -> None:
+        self.handler = handler
+
+    def gather_moments(self) -> AbstractContextManager[None]:
+        """Return a context in which optimizer moments that a node has sliced are full again. Collective."""
+        return nullcontext()
+
+    def find_drifted_processes(self) -> list[int]:
+        """Return the ranks whose weights have drifted from the first worker's under All-Reduce. Collective.
+
+        It only detects drift, so that it is quick even after a stop signal. The next training step repairs
+        the weights.
+        """
+        handler = self.handler
+        optimizers = filter(handler.keeps_replicas_equal, handler.optimizers)
+        params = (param for optimizer in optimizers for param in get_trainable_shards(optimizer))
+        # Processes that hold the same shard share a mesh, so its lowest rank identifies the shard.
+        mesh = handler.config.mesh
+        shard_id = 0 if mesh is None else int(mesh.mesh.min())
+
+        drifted_ranks = replicas.find_drifted_ranks(params, shard_id, handler.gather)
+        if drifted_ranks:
+            handler.request_replica_check()
+        return drifted_ranks
 
 
 class CurrentHandler:

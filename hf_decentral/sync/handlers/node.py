@@ -19,11 +19,9 @@ from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.gossip.ddp_node.moments import is_elementwise
 from hf_decentral.sync.gossip.ddp_node.slices import DDPSlices
 from hf_decentral.sync.gossip.reads.activity import activity
-from hf_decentral.sync.handlers.base import SyncHandler
+from hf_decentral.sync.handlers.base import CheckpointSupport, DDPGroup, SyncHandler
 from hf_decentral.sync.handlers.config import SyncConfig
 from hf_decentral.sync.handlers.gossip import GossipHandler
-from hf_decentral.sync.handlers.parts.checkpoints import CheckpointSupport
-from hf_decentral.sync.handlers.parts.ddp_group import DDPGroup
 from hf_decentral.sync.replicas.machines import get_machine
 from hf_decentral.sync.transport.groups import destroy_unused_groups
 from hf_decentral.sync.transport.nodes import Node, NodeRanks, find_nodes
