@@ -15,7 +15,7 @@ import os
 import weakref
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from functools import cache, partial
+from functools import partial
 from types import FrameType
 from typing import Any, Protocol
 
@@ -46,7 +46,7 @@ from hf_decentral.sync.replicas.steps import (
     is_dummy_step,
 )
 from hf_decentral.utils.combinations import GOSSIP, make_refusal
-from hf_decentral.utils.log import print_status, warn_once
+from hf_decentral.utils.log import print_notice_once, warn_once
 
 OFFSET = "look_ahead_offset"
 """The key of a parameter's offset in ``optimizer.state``, while the weights include the offset."""
@@ -164,16 +164,25 @@ class LookAhead:
             warn_once(f"look_ahead is not used with {type(optimizer).__name__}: {reason}.")
             return None
         if not self._is_dummy_step:
-            is_reduced = any(
-                self._get_share_for_group(group) < self._share for group in optimizer.param_groups
-            )
-            if self._prints_notice:
-                _print_look_ahead_notice(self._share, is_reduced)
-            _warn_if_custom_step_method(optimizer)
+            self._announce(optimizer)
 
         step_arguments = None if closure is None else _evaluate_closure(closure, args, kwargs)
         self._restore_real_weights(optimizer)
         return step_arguments
+
+    def _announce(self, optimizer: Optimizer) -> None:
+        """Say once how far the steps look ahead, and warn of a ``step()`` that may not allow it."""
+        if self._prints_notice and os.environ.get("RANK", "0") == "0":
+            shares = map(self._get_share_for_group, optimizer.param_groups)
+            exception = ", or less with a low beta1" if min(shares, default=1) < self._share else ""
+            print_notice_once(f"gradients are taken {self._share:g} of a step ahead{exception} (look_ahead).")
+
+        is_known = type(optimizer).step.__module__.startswith(_KNOWN_PACKAGES)
+        if not (is_known or _is_benchmarked_adam_variant(optimizer)):
+            warn_once(
+                f"look_ahead moves the weights after {type(optimizer).__name__}.step(). If that method "
+                "clamps or normalizes them, do so after the step instead, or set look_ahead to 0."
+            )
 
     def _restore_real_weights(self, optimizer: Optimizer) -> None:
         """Subtract the offsets of the parameters that have a gradient, and back up the resulting weights."""
@@ -382,26 +391,13 @@ def attach_look_ahead(optimizer: Optimizer, step_fraction: float, handler: SyncH
     handler_ref = weakref.ref(handler)
     active = False
 
-    def is_active_by_default(optimizer: Optimizer, handler: SyncHandlerProtocol) -> bool:
-        if has_flat_weights:
-            # A ZeRO job in any other format may have no memory for the offsets.
-            checked = (
-                formats.DENSE_CHOICES if handler.config.averaging == formats.AUTO_FORMAT else [formats.SPLIT]
-            )
-            return is_adam(type(optimizer)) and not set(checked).isdisjoint(list_formats(handler))
-        return (
-            _format_looks_ahead_by_default(optimizer, handler)
-            and handler.quantizes_gradients_of(optimizer)
-            and _optimizer_looks_ahead_by_default(optimizer, handler.models)
-            and not _is_stepping_in_no_sync(optimizer, handler.models)
-        )
-
     def is_active(optimizer: Optimizer) -> bool:
         nonlocal active
         live_handler = handler_ref()
         if live_handler is not None:
-            has_equal_replicas = live_handler.keeps_replicas_equal(optimizer)
-            active = has_equal_replicas and (is_share_given or is_active_by_default(optimizer, live_handler))
+            active = live_handler.keeps_replicas_equal(optimizer) and (
+                is_share_given or _looks_ahead_by_default(optimizer, live_handler, has_flat_weights)
+            )
             if not is_share_given:  # auto may have chosen a format that lags less than split
                 default = max(
                     formats.resolve_look_ahead_setting(name, None) for name in list_formats(live_handler)
@@ -415,6 +411,30 @@ def attach_look_ahead(optimizer: Optimizer, step_fraction: float, handler: SyncH
     look_ahead._fits_share_to_beta1 = not is_share_given
     look_ahead._prints_notice = not handler.state.began_under_auto
     return look_ahead
+
+
+def _looks_ahead_by_default(
+    optimizer: Optimizer, handler: SyncHandlerProtocol, has_flat_weights: bool
+) -> bool:
+    """Return whether a step looks ahead although the setting ``look_ahead`` is not given."""
+    names = list_formats(handler)
+    if has_flat_weights:
+        # A ZeRO job in any other format may have no memory for the offsets.
+        is_auto = handler.config.averaging == formats.AUTO_FORMAT
+        checked = formats.DENSE_CHOICES if is_auto else [formats.SPLIT]
+        return is_adam(type(optimizer)) and not set(checked).isdisjoint(names)
+
+    # After a dummy step, a checkpoint may bring another format, and offsets.
+    is_loading = not optimizer.state and is_dummy_step()
+    has_default = any(formats.resolve_look_ahead_setting(name, None) for name in names)
+    if not (has_default or is_loading) or not handler.quantizes_gradients_of(optimizer):
+        return False
+    if is_stepping_in_no_sync(optimizer, handler.models):
+        return False
+    if is_loading or is_adam(type(optimizer)) or _list_states_with_offsets(optimizer):
+        return True
+    # Only an adapter's offsets are small; a full model's would take the memory that 8-bit Adam saves.
+    return _is_benchmarked_adam_variant(optimizer) and _trains_adapter(optimizer, handler.models)
 
 
 def remove_look_ahead(optimizer: Optimizer) -> None:
@@ -530,22 +550,6 @@ def list_formats(handler: SyncHandlerProtocol) -> list[str]:
     return [chosen or handler.config.averaging for chosen in handler.state.chosen_formats or [""]]
 
 
-def _format_looks_ahead_by_default(optimizer: Optimizer, handler: SyncHandlerProtocol) -> bool:
-    """Return whether the current format looks ahead by default, or a checkpoint may be about to bring one."""
-    has_default = any(formats.resolve_look_ahead_setting(name, None) for name in list_formats(handler))
-    return has_default or (not optimizer.state and is_dummy_step())
-
-
-def _optimizer_looks_ahead_by_default(optimizer: Optimizer, models: Iterable[nn.Module]) -> bool:
-    """Return whether an optimizer is known to gain, or continues a run that looked ahead."""
-    if is_adam(type(optimizer)) or _list_states_with_offsets(optimizer):
-        return True
-    # Only an adapter's offsets are small; a full model's would take the memory that 8-bit Adam saves.
-    if _is_benchmarked_adam_variant(optimizer) and _trains_adapter(optimizer, models):
-        return True
-    return not optimizer.state and is_dummy_step()
-
-
 def is_adam(optimizer_class: type) -> bool:
     """Return whether a class is torch's or DeepSpeed's Adam or AdamW. A subclass may take another step.
 
@@ -613,29 +617,10 @@ def _register_hook_before(
     return handle
 
 
-def _is_stepping_in_no_sync(optimizer: Optimizer, models: list[nn.Module]) -> bool:
+def is_stepping_in_no_sync(optimizer: Optimizer, models: list[nn.Module]) -> bool:
     """Return whether the optimizer steps inside DDP's ``no_sync()``, as under ``accelerate.LocalSGD``."""
     unsynced = [model for model in models if not getattr(model, "require_backward_grad_sync", True)]
     return bool(unsynced and find_trained_models(optimizer, unsynced))
-
-
-@cache
-def _print_look_ahead_notice(step_fraction: float, is_reduced: bool) -> None:
-    if os.environ.get("RANK", "0") == "0":
-        exception = ", or less with a low beta1" if is_reduced else ""
-        print_status(
-            f"hf-decentral: gradients are taken {step_fraction:g} of a step ahead{exception} (look_ahead)."
-        )
-
-
-def _warn_if_custom_step_method(optimizer: Optimizer) -> None:
-    if not (
-        type(optimizer).step.__module__.startswith(_KNOWN_PACKAGES) or _is_benchmarked_adam_variant(optimizer)
-    ):
-        warn_once(
-            f"look_ahead moves the weights after {type(optimizer).__name__}.step(). If that method clamps or "
-            "normalizes them, do so after the step instead, or set look_ahead to 0."
-        )
 
 
 def _find_unsupported_reason(optimizer: Optimizer, has_closure: bool) -> str | None:

@@ -20,6 +20,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
+from hf_decentral.sync.allreduce.look_ahead import is_stepping_in_no_sync
 from hf_decentral.sync.allreduce.reducer.guard import ReducerGuard
 from hf_decentral.sync.allreduce.reducer.owners import find_synchronizer
 from hf_decentral.sync.chooser.ranking import Choice
@@ -387,32 +388,19 @@ class AllReduceHandler(SyncHandler):
             trained_models = find_trained_models(optimizer, models)
             self._hook_handles += self.look_ahead.watch_forward_passes(optimizer, trained_models)
 
-    def _warn_if_step_in_no_sync(self, optimizer: Optimizer) -> None:
-        """Warn that the configured gradient compression is unused if the optimizer steps inside DDP's
-        ``no_sync()``.
-
-        Such a script communicates by itself, so the traffic statistics
-        would be wrong and are reset.
-        """
-        unsynced = [m for m in self.models if not getattr(m, "require_backward_grad_sync", True)]
-        if not unsynced or not find_trained_models(optimizer, unsynced):
-            return
-        self.tally.reset()
-        if (
-            not self.uses_stock_all_reduce
-            and not self._warned_of_local_steps
-            and torch.distributed.get_rank() == 0
-        ):
-            self._warned_of_local_steps = True
-            logger.warning(
-                "averaging=%r is not used while the optimizer steps inside no_sync(), and the report leaves "
-                "those steps out. For local steps with less traffic, use the algorithm local_sgd.",
-                self.config.averaging,
-            )
-
     @_disable_dynamo
     def _count_gradient_bytes(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
-        self._warn_if_step_in_no_sync(optimizer)
+        if is_stepping_in_no_sync(optimizer, self.models):
+            self.tally.reset()  # such a script communicates by itself, so the counts would be wrong
+            is_first_rank = torch.distributed.get_rank() == 0
+            if is_first_rank and not self.uses_stock_all_reduce and not self._warned_of_local_steps:
+                self._warned_of_local_steps = True
+                logger.warning(
+                    "averaging=%r is not used while the optimizer steps inside no_sync(), and the report "
+                    "leaves those steps out. For local steps with less traffic, use the algorithm local_sgd.",
+                    self.config.averaging,
+                )
+
         if self.quantized_all_reduces:
             return  # a quantized All-Reduce counts its own bytes
         shards = get_trainable_shards(optimizer)
