@@ -17,7 +17,7 @@ from torch import Tensor
 from hf_decentral.sync.allreduce import hops
 from hf_decentral.sync.allreduce.residuals import Residual
 from hf_decentral.sync.codecs.gradients.formats import count_hops_between_hosts
-from hf_decentral.sync.codecs.gradients.narrow import NarrowQuantizer, WithResiduals
+from hf_decentral.sync.codecs.gradients.narrow import NarrowQuantizer
 from hf_decentral.sync.codecs.gradients.narrow_format import NarrowFormat
 from hf_decentral.sync.codecs.gradients.tiles import LARGEST_ENLARGED, GradientChunk
 from hf_decentral.sync.transport.collectives import CollectiveRequest, WorkerPosition
@@ -77,15 +77,3 @@ def _encode(
         if len(values) > 1:
             torch.split_with_sizes_copy(joined, counts, 1, out=values)
     return message
-
-
-def list_messages(
-    quantizer: NarrowQuantizer, gradients: Tensor, residuals: Tensor, position: WorkerPosition
-) -> list[Tensor]:
-    """Return a chunk's gathered messages by sender: first those of its gradients, then of its residuals."""
-    senders = position.hosts if count_hops_between_hosts(position.hosts) == 1 else 1
-    messages = []
-    for gathered in (gradients, residuals):
-        by_worker = torch.unflatten(gathered, 0, (position.workers_per_host, senders, -1))
-        messages += [message.flatten(0, -2) for message in by_worker.unbind(1)]
-    return WithResiduals(messages)

@@ -225,10 +225,10 @@ class QuantizedAllReduce:
         self._numel = sum(p.numel() for p in params.values())
         self._mean.change_model_shapes(shapes, self._numel)
 
-    def get_gradient_sizes(self, bucket: Any) -> dict[str, int]:
-        """Return the number of elements of each gradient in a DDP bucket, by name."""
+    def split_bucket(self, bucket: Any) -> dict[str, Tensor]:
+        """Return the flat gradients in a DDP bucket, by name."""
         names = [self._names[id(p)] for p in bucket.parameters()]
-        return {name: math.prod(self._shapes[name]) for name in names}
+        return split_by_parameter(bucket.buffer(), {name: math.prod(self._shapes[name]) for name in names})
 
     def compile(self) -> bool:
         """Compile the quantizers of the attached DDP model, even if the model is too small for automatic
@@ -307,7 +307,7 @@ class QuantizedAllReduce:
             self._mean.choose_first_format(buffer)
             self._mean.begin()
             self._buckets = []
-        gradients = split_by_parameter(buffer, self.get_gradient_sizes(bucket))
+        gradients = self.split_bucket(bucket)
         self._mean.watch_gradient_hooks(bucket.parameters())
         self._mean.submit(gradients)
         future = make_gradient_future(buffer)

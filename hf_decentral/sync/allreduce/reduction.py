@@ -37,6 +37,7 @@ from hf_decentral.sync.codecs.gradients import tiles as tiling
 from hf_decentral.sync.codecs.gradients.compiling import CompilableQuantizer
 from hf_decentral.sync.codecs.gradients.formats import count_hops_between_hosts
 from hf_decentral.sync.codecs.gradients.fused import RESIDUAL_DTYPE, FusedQuantizer, fuse
+from hf_decentral.sync.codecs.gradients.narrow import WithResiduals
 from hf_decentral.sync.codecs.gradients.narrow_format import NarrowFormat
 from hf_decentral.sync.codecs.gradients.split import SplitFormat
 from hf_decentral.sync.codecs.gradients.tile_table import Tiles, TileTable
@@ -183,8 +184,8 @@ class QuantizedReducer:
         weight, factor = (0.5, 2 / self._workers) if self._one_hop else (1 / self._workers, 1.0)
         has_residuals = chunk in self._early
         if has_residuals:
-            early = self._early.pop(chunk)
-            messages = adapter_residuals.list_messages(quantizer, message, early, self._position)
+            early = self._split_by_sender(self._early.pop(chunk))
+            messages = WithResiduals(messages + [x.flatten(0, 1) for x in early])
             weight = 1 / self._workers
             factor = 1.0
         signs = [self._split_by_sender(self._signs.pop(chunk).gathered)] if chunk in self._signs else []

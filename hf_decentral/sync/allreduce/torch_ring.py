@@ -12,7 +12,6 @@ import torch
 from torch import Tensor
 
 from hf_decentral.sync.allreduce.hooks import QuantizedAllReduce
-from hf_decentral.sync.allreduce.mean import split_by_parameter
 from hf_decentral.sync.allreduce.reducer.buckets import start_plain_mean
 from hf_decentral.sync.codecs.gradients.formats import PLAIN
 from hf_decentral.sync.replicas.ddp import average_bucket
@@ -70,7 +69,7 @@ class AutoFormatHook:
         if mean.sent_format not in self._ring_formats:
             return self._reducer.reduce(bucket)
 
-        mean.flush_into(partial(self._split, bucket))
+        mean.flush_into(partial(self._reducer.split_bucket, bucket))
         if mean.sent_format == PLAIN and self._script_hook:
             shapes = [param.shape for param in bucket.parameters()]
             nbytes = self._script_hook.estimate_bytes(shapes, bucket.buffer().itemsize, steps=1)
@@ -90,9 +89,6 @@ class AutoFormatHook:
             self._means = []
             mean.finish_flushed_step(means)
         return future
-
-    def _split(self, bucket: Any) -> dict[str, Tensor]:
-        return split_by_parameter(bucket.buffer(), self._reducer.get_gradient_sizes(bucket))
 
 
 def _add_script_hook(
