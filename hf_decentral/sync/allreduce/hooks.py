@@ -161,10 +161,7 @@ class QuantizedAllReduce:
         )
         # Offloaded shards are on the CPU, but their gradients are reduced on the mesh's device.
         device = next((p.device_mesh.device_type for p in names if is_dtensor(p)), None)
-        self._pipeline.init_nccl_communicators(like := torch.zeros(1, device=device))
-        self._numel = count_trainable_elements(model)
-        self._mean.set_model_shapes(get_trainable_shapes(model))
-        self._mean.check_memory(self._numel, like, self._pipeline.gather_in_shard_group)
+        self._prepare_slices(get_trainable_shapes(model), count_trainable_elements(model), device)
         self._names = {id(module): f"{name}." if name else "" for name, module in model.named_modules()}
         self._fsdp_modules = WeakSet(module for _, module in groups)
         for name, module in groups:
@@ -209,7 +206,7 @@ class QuantizedAllReduce:
         self._mean.set_model_shapes(shapes := {name: self._shapes[name] for name in reduced})
         synchronizer = find_synchronizer(model)
         frees_buckets = synchronizer is not None and synchronizer.averager.frees_buckets
-        self._mean.check_memory(self._numel, like, self._pipeline.gather_in_shard_group, frees_buckets)
+        self._mean.check_memory(self._numel, like, frees_buckets)
         self._mean.plan(shapes, like.device, self._numel)
         broadcast_buffers_early(model)
         if model.find_unused_parameters and synchronizer is None:
@@ -331,12 +328,12 @@ class QuantizedAllReduce:
             waiting.set_result(result)
         self._buckets = []
 
-    def _prepare_slices(self, shapes: Shapes, numel: int, device: torch.device) -> None:
-        """Expect ``numel`` elements of a model with these shapes in ``_average_slices``. Collective."""
+    def _prepare_slices(self, shapes: Shapes, numel: int, device: torch.device | str | None) -> None:
+        """Expect the gradients of ``numel`` elements of a sharded model with these shapes. Collective."""
         self._pipeline.init_nccl_communicators(like := torch.zeros(1, device=device))
         self._numel = numel
         self._mean.set_model_shapes(shapes)
-        self._mean.check_memory(numel, like, self._pipeline.gather_in_shard_group)
+        self._mean.check_memory(numel, like)
 
     def _average_slices(self, gradients: Mapping[str, Tensor], device: torch.device) -> None:
         """Replace all of a step's gradients by their mean, which is computed on ``device``. Collective."""

@@ -35,7 +35,7 @@ from hf_decentral.sync.allreduce.low_bit_rule import MASKS, SEVERAL_MEANS, MaskD
 from hf_decentral.sync.allreduce.reduction import QuantizedReducer, get_param_name_from_state_key
 from hf_decentral.sync.allreduce.residuals import fits_host_memory, get_residual_itemsize
 from hf_decentral.sync.allreduce.small_models import ChunkOptions
-from hf_decentral.sync.allreduce.solver_handles import reserve_solver_handles
+from hf_decentral.sync.allreduce.solver_handles import create_solver_handles
 from hf_decentral.sync.allreduce.step_model import build_wire_format
 from hf_decentral.sync.chooser.ranking import Choice
 from hf_decentral.sync.chooser.step_timer import StepTimer
@@ -172,13 +172,7 @@ class HostMean:
         self._steps = 0
         return fits_host
 
-    def check_memory(
-        self,
-        numel: int,
-        like: Tensor,
-        gather_shards: Callable[[Tensor], Tensor],
-        frees_buckets: bool = False,
-    ) -> None:
+    def check_memory(self, numel: int, like: Tensor, frees_buckets: bool = False) -> None:
         """Decide, before the first plan, where the residuals of ``numel`` gradient elements go. If a host
         lacks the memory, ``auto`` times its steps without any on all workers. Collective.
 
@@ -193,7 +187,8 @@ class HostMean:
         if self._configured != formats.AUTO_FORMAT or self._runner.position.hosts == 1:
             return
         row = like.new_tensor([[fits_host]], dtype=torch.float32)
-        self._has_memory_for_residuals = bool(self._gather_from_processes(row, gather_shards).all())
+        rows = self._gather_from_processes(row, self._runner.gather_in_shard_group)
+        self._has_memory_for_residuals = bool(rows.all())
 
     def before_optimizer_step(self, optimizer: Optimizer) -> None:
         """Count the first optimizer that steps after a mean."""
@@ -226,8 +221,10 @@ class HostMean:
 
         ``auto`` may time those formats even where it cannot choose them.
         """
-        if formats.is_gradient_only(self.averaging):
-            reserve_solver_handles(device, self._runner.position)
+        position = self._runner.position
+        if formats.is_gradient_only(self.averaging) and device.type == "cuda" and position.hosts > 1:
+            # Autograd's thread needs them, and those of the pipeline that may encode.
+            create_solver_handles(device, 1 + (position.workers_per_host > 1) + (position.hosts > 2))
 
     def _run(self, like: Tensor, reductions: Iterable[Steps]) -> None:
         for collectives in reductions:
@@ -491,12 +488,6 @@ class HostMean:
             self.set_format(_FALLBACK)
             self._carried = {}  # the residuals were not masked
 
-    def _discard_signs(self) -> None:
-        """Wait for the signs that ``split`` has sent ahead. They are sent again from the new residuals."""
-        if self.averaging == formats.SPLIT and self._sent_residuals:
-            self._sent_residuals.clear()
-            self._runner.wait(recurs=False)
-
     # ---- the format ----
 
     @property
@@ -624,7 +615,11 @@ class HostMean:
         Raises:
             CheckpointError: a residual of another size than its parameter.
         """
-        self._discard_signs()
+        # The signs that split has sent ahead are sent again, from the new residuals.
+        if self.averaging == formats.SPLIT and self._sent_residuals:
+            self._sent_residuals.clear()
+            self._runner.wait(recurs=False)
+
         before = self.averaging
         self._select_format(decode_choice(self._configured, state) or None)
         self._has_first_format = self._has_seen_forward = False

@@ -12,17 +12,10 @@ from functools import cache
 
 import torch
 
-from hf_decentral.sync.transport.collectives import WorkerPosition
-
-
-def reserve_solver_handles(device: torch.device, position: WorkerPosition) -> None:
-    """Create handles for the calling thread, for autograd's, and for the pipeline's that may encode."""
-    if device.type == "cuda" and position.hosts > 1:
-        _create_handles(device, 1 + (position.workers_per_host > 1) + (position.hosts > 2))
-
 
 @cache
-def _create_handles(device: torch.device, other_threads: int) -> None:
+def create_solver_handles(device: torch.device, other_threads: int) -> None:
+    """Create a GPU's handles for the calling thread, and for so many others."""
     _use_solver(device)
     with ExitStack() as running:  # or all threads would get the same handles
         for _ in range(other_threads):
