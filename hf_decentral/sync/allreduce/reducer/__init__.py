@@ -6,7 +6,7 @@ reducer::
 
     wrapper.py        connects to the DDP wrapper, which gets the model's attributes
     owners.py         gives each parameter one synchronizer, however often its model is wrapped
-    synchronizer.py   decides when gradients are averaged (roll_call.py, targets.py)
+    synchronizer.py   decides when gradients are averaged (roll_call.py)
     node.py           relaxes those rules inside a node that gossips (join.py)
     averager.py       averages, overlapped with the backward pass (arrivals.py, buckets.py, usage.py)
     guard.py          stops a model that has kept torch's reducer, if that would miss gradients

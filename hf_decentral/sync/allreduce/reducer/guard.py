@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
@@ -50,24 +49,20 @@ class ReducerGuard:
         }
         if not any(p.grad is not None for p in unseen.values()):
             return
-        fingerprints = replicas.compute_param_fingerprints(map(_read_gradient, unseen.values()))
-        if drift := replicas.find_replica_drift(unseen, gather(fingerprints)):
-            raise self._make_error(drift.worst)
-        self._params = {name: p for name, p in self._params.items() if name not in unseen}
+        gradients = (p.new_zeros(1) if p.grad is None else p.grad.to_dense() for p in unseen.values())
+        drift = replicas.find_replica_drift(unseen, gather(replicas.compute_param_fingerprints(gradients)))
+        if not drift:
+            self._params = {name: p for name, p in self._params.items() if name not in unseen}
+            return
 
-    def _make_error(self, name: str) -> ParameterError:
         if self.is_wrapper_used:
             cause = "it was frozen when the model was wrapped"
             advice = "wrap it again after unfreezing"
         else:
             cause = "the script calls the model inside the wrapper"
             advice = "call the wrapper"
-        return ParameterError(
-            f"the gradient of {name!r} was not averaged between the workers, because {cause}",
+        raise ParameterError(
+            f"the gradient of {drift.worst!r} was not averaged between the workers, because {cause}",
             "torch's DDP averages only what passes its forward(), if it was trainable at first",
             f"{advice}; or let Accelerate wrap it, without static_graph, join() or sparse layers",
         )
-
-
-def _read_gradient(param: Tensor) -> Tensor:
-    return param.new_zeros(1) if param.grad is None else param.grad.to_dense()

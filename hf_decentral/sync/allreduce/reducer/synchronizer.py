@@ -25,7 +25,7 @@ from enum import Enum, auto
 from typing import Any
 from weakref import WeakSet
 
-from torch import Tensor
+from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
@@ -33,8 +33,11 @@ from hf_decentral.sync.allreduce.reducer.arrivals import Arrivals
 from hf_decentral.sync.allreduce.reducer.averager import BucketAverager, make_update_in_backward_error
 from hf_decentral.sync.allreduce.reducer.interface import Run
 from hf_decentral.sync.allreduce.reducer.roll_call import RollCall
-from hf_decentral.sync.allreduce.reducer.targets import Target, find_target
-from hf_decentral.sync.replicas.backward import add_backward_listener, run_callbacks_at_end
+from hf_decentral.sync.replicas.backward import (
+    add_backward_listener,
+    find_leaves_in_graph,
+    run_callbacks_at_end,
+)
 from hf_decentral.sync.replicas.parameters import get_params
 from hf_decentral.sync.replicas.step_listeners import add_step_listener, add_unscale_listener
 from hf_decentral.sync.replicas.steps import is_dummy_step, is_nested_step
@@ -48,6 +51,15 @@ class PassKind(Enum):
     PRESUMED = auto()
     UNKNOWN = auto()  # until the roll call
     LOCAL = auto()
+
+
+class Target(Enum):
+    """The tensors that get the gradients of a backward pass."""
+
+    NOTHING = auto()  # the loss is a placeholder, such as torch.zeros(1, requires_grad=True)
+    SAME_OPTIMIZER = auto()  # weights that step with the model, such as a temperature
+    PREPARED = auto()  # other parameters of a prepared model or optimizer
+    UNPREPARED = auto()  # other tensors, which one worker may train alone
 
 
 class GradientSynchronizer:
@@ -217,7 +229,7 @@ class GradientSynchronizer:
             return
         if snapshot.has_changed():
             self._trains_after_other_model = self._has_other_model_trained
-        elif find_target(losses, self.module, self._run) is Target.PREPARED:
+        elif self._find_target(losses) is Target.PREPARED:
             self._has_other_model_trained = True
 
     def _join_or_postpone(self, losses: Sequence[Tensor]) -> bool:
@@ -229,13 +241,30 @@ class GradientSynchronizer:
             return False
         if self._is_pass_announced:
             return True
-        if (target := find_target(losses, self.module, self._run)) in (Target.NOTHING, Target.SAME_OPTIMIZER):
+        if (target := self._find_target(losses)) in (Target.NOTHING, Target.SAME_OPTIMIZER):
             return True
         if target is Target.PREPARED and not (self._is_only_model or self._trains_after_other_model):
             return True  # the models take turns by micro-batch
         if self.averager.is_applied or self._has_accumulated:  # else this step has had its exchange
             self._postponed_by = target
         return False
+
+    def _find_target(self, losses: Sequence[Tensor]) -> Target:
+        """Return what a backward pass trains that has reached none of the model's parameters.
+
+        A worker that drops its loss must still average with the others. The pass of a probe or of another
+        model looks the same to autograd's hooks, but the model's own pass may follow it.
+        """
+        leaves = find_leaves_in_graph(losses)
+        if not any(isinstance(leaf, nn.Parameter) for leaf in leaves) and (
+            all(leaf.numel() == 1 for leaf in leaves) or not any(loss.any() for loss in losses)
+        ):
+            return Target.NOTHING
+        if not leaves.isdisjoint(self._run.list_params_of_model_optimizers(self.module)):
+            return Target.SAME_OPTIMIZER
+        if not leaves.isdisjoint(self._run.list_params_of_optimizers_and_models()):
+            return Target.PREPARED
+        return Target.UNPREPARED
 
     def _may_others_average(self) -> bool:
         """Return whether other workers may average in a backward pass that gave this one no gradient."""
