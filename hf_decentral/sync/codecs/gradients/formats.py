@@ -82,8 +82,8 @@ class GradientFormat(NamedTuple):
             benchmarks/quantizer_cost.py.
         tolerance: the largest relative error that the ``doctor`` command accepts.
         look_ahead: the default of the setting ``look_ahead`` where this format is sent between hosts.
-        home: the dotted path of the function that returns a quantized format's ``TileFormat``.
-        arguments: the names of that function's optional arguments, which are positive integers.
+        home: the dotted path of the callable that returns a quantized format's ``TileFormat``.
+        arguments: the names of that callable's optional arguments, which are positive integers.
         caution: a warning about the cases in which the loss may be worse than All-Reduce's. A run prints it
             at the start, and the planner compares such a format only on request.
         choices: the dotted path of the values among which a run chooses if the argument is left out, the most
@@ -146,7 +146,7 @@ FORMATS = {
         0.15,
         "int4",
         look_ahead=0.5,
-        home=".sync.codecs.gradients.subbit.build",
+        home=".sync.codecs.gradients.subbit.SubBitFormat",
         arguments=("k",),
         caution="subbit is meant for fine-tuning with AdamW or Adafactor. In hf-decentral's own short runs "
         "it ended about 1 % above All-Reduce's loss with SGD, with Muon, and in pre-training, which needs "

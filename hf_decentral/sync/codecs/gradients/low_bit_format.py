@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from functools import partial
 
 import torch
 from torch import Tensor
@@ -68,11 +69,5 @@ class LowBitFormat(TileFormat):
         return {"norms": compute_tile_norms(residual)}
 
 
-def int1() -> LowBitFormat:
-    """Return the format ``int1``."""
-    return LowBitFormat(1)
-
-
-def int2() -> LowBitFormat:
-    """Return the format ``int2``."""
-    return LowBitFormat(2)
+int1 = partial(LowBitFormat, 1)
+int2 = partial(LowBitFormat, 2)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 
 import torch
 from torch import Tensor
@@ -171,11 +172,5 @@ class IntegerFormat(TileFormat):
         return Quantizer(self.bits, height, width)
 
 
-def int4() -> IntegerFormat:
-    """Return the format ``int4``."""
-    return IntegerFormat(4)
-
-
-def int8() -> IntegerFormat:
-    """Return the format ``int8``."""
-    return IntegerFormat(8)
+int4 = partial(IntegerFormat, 4)
+int8 = partial(IntegerFormat, 8)

@@ -49,7 +49,7 @@ RIDGE = 1e-3  # of the leading direction; rounding can make weaker ones linearly
 class SubBitFormat(TileFormat):
     """Low-rank factors of each tile, and the signs of each row once in ``period`` steps."""
 
-    period: int = PERIODS[-1]
+    period: int = PERIODS[-1]  # a run without k starts with the fewest signs
     rank: int = _LOWEST_RANK
     adapter: TileFormat | None = None
 
@@ -87,11 +87,6 @@ class SubBitFormat(TileFormat):
         """Start without a basis. Estimate the last gradient's norm from the residual, which sums many."""
         norms = low_bit.compute_tile_norms(residual) / self.period
         return {"norms": norms, "basis": norms.new_zeros(len(residual), self.rank, residual.shape[2])}
-
-
-def build(k: int = PERIODS[-1]) -> SubBitFormat:
-    """Return the format ``subbit(k)``. A run without k starts with the fewest signs."""
-    return SubBitFormat(k)
 
 
 def _count_field_bytes(period: int, rank: int, height: int, width: int) -> list[int]:
