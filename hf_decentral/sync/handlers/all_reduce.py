@@ -460,14 +460,13 @@ class AllReduceHandler(SyncHandler):
         for reducer in self.quantized_all_reduces:
             reducer._mean.record_optimizer_step()
             if reducer in self._quantized_buckets and is_quantized(reducer._mean.sent_format):
-                self._shrink_buckets(*self._quantized_buckets.pop(reducer))
+                # Stock DDP's buckets are given up once auto quantizes, since smaller ones overlap more.
+                model_ref, nbytes = self._quantized_buckets.pop(reducer)
+                model = model_ref()
+                synchronizer = None if model is None else find_synchronizer(model)
+                if synchronizer:
+                    synchronizer.averager.limit_buckets(nbytes)
         self._record_chosen_formats()
-
-    def _shrink_buckets(self, model_ref: weakref.ref[nn.Module], nbytes: int) -> None:
-        """Give up stock DDP's buckets once ``auto`` quantizes, since smaller ones overlap more."""
-        model = model_ref()
-        if model is not None and (synchronizer := find_synchronizer(model)):
-            synchronizer.averager.limit_buckets(nbytes)
 
     def _count_passes_for(self, optimizer: Optimizer) -> int:
         models = self.models if len(self.models) == 1 else find_trained_models(optimizer, self.models)

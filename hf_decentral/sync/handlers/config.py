@@ -27,12 +27,7 @@ class SyncConfig:
     mesh: DeviceMesh | None = None
     look_ahead: float | None = None
 
-    @property
-    def look_ahead_share(self) -> float:
-        """The fraction of a step to look ahead: the setting ``look_ahead``, or else the format's default."""
-        return resolve_look_ahead_setting(self.averaging, self.look_ahead)
-
     def list_shared_settings(self, topology: str) -> dict[str, str]:
         """Return what must be equal on all hosts of any run, by its name in error messages."""
-        share = str(self.look_ahead_share)
+        share = str(resolve_look_ahead_setting(self.averaging, self.look_ahead))
         return {"the topology": topology, "the averaging": self.averaging, "look_ahead": share}

@@ -58,7 +58,13 @@ class GossipHandler(SyncHandler):
             if not trained_models:
                 return
             model = trained_models[0] if len(trained_models) == 1 else nn.ModuleList(trained_models)
-            options = self._build_decentralize_options(model, models)
+            options = vars(self.config) | self._get_extra_options()
+            del options["workers"]
+            del options["look_ahead"]
+            options["averaging"] = rules.drop_rules_meant_for_other_models(
+                options["averaging"], model, models
+            )
+            options["mean_at_barriers"] = False  # OneModel serves the reads
             free_earlier_trainings(models)
             self._decentralize_optimizer(optimizer, model, options)
             _decentralized_optimizers.add(optimizer)
@@ -73,7 +79,10 @@ class GossipHandler(SyncHandler):
 
         # Only a custom loop can skip a step on some workers; a Trainer never does.
         if not self.state.has_trainer and self.num_separate_workers > 1:
-            self._start_tracking_skipped_optimizer_steps(optimizer, models)
+            trained_models = find_trained_models(optimizer, models)
+            handle = registry.find_gossip_handle(optimizer)
+            if trained_models and handle:
+                skipped_steps.watch(handle, trained_models[0], self.gather, self.config.comm_timeout)
         watch_for_gathered_loss(self)
 
     def _follow_models(self) -> None:
@@ -81,27 +90,6 @@ class GossipHandler(SyncHandler):
             self.one_model.mark_equal()
         elif self.one_model is not None:
             self.one_model.follow_models()
-
-    def _build_decentralize_options(
-        self, model: nn.Module, all_models: Sequence[nn.Module]
-    ) -> dict[str, Any]:
-        """Return the keyword arguments of ``decentralize()`` for the optimizer that trains ``model``."""
-        options = vars(self.config) | self._get_extra_options()
-        del options["workers"]
-        del options["look_ahead"]
-        options["averaging"] = rules.drop_rules_meant_for_other_models(
-            options["averaging"], model, all_models
-        )
-        options["mean_at_barriers"] = False  # OneModel serves the reads
-        return options
-
-    def _start_tracking_skipped_optimizer_steps(
-        self, optimizer: Optimizer, models: Sequence[nn.Module]
-    ) -> None:
-        trained_models = find_trained_models(optimizer, models)
-        handle = registry.find_gossip_handle(optimizer)
-        if trained_models and handle:
-            skipped_steps.watch(handle, trained_models[0], self.gather, self.config.comm_timeout)
 
     def _decentralize_optimizer(
         self, optimizer: Optimizer, model: nn.Module, options: dict[str, Any]
@@ -114,19 +102,15 @@ class GossipHandler(SyncHandler):
         """
         super().prepare_model(model)
         if self.config.workers > 1 and not self.exchanges_parameters(model):
-            self._broadcast_weights(model)
-        self._follow_models()
+            # The broadcast must skip tensors that the `averaging` setting keeps local to each worker. They
+            # are marked here, since the model's optimizer may be prepared only later.
+            per_parameter_rules = rules.parse_per_parameter_rules(self.config.averaging)[1]
+            rules.assign_averaging_rules_to_tensors(model, (), per_parameter_rules)
+            registry.notify_averaging_rules_changed()
 
-    def _broadcast_weights(self, model: nn.Module) -> None:
-        # The broadcast must skip tensors that the `averaging` setting keeps local to each worker. They are
-        # marked here, since the model's optimizer may be prepared only later.
-        per_parameter_rules = rules.parse_per_parameter_rules(self.config.averaging)[1]
-        rules.assign_averaging_rules_to_tensors(model, (), per_parameter_rules)
-        registry.notify_averaging_rules_changed()
-        tensors = {
-            name: tensor for name, tensor in get_named_tensors(model).items() if not is_worker_local(tensor)
-        }
-        synchronize_over_transport(tensors, self.messages.transport, model)
+            tensors = {name: x for name, x in get_named_tensors(model).items() if not is_worker_local(x)}
+            synchronize_over_transport(tensors, self.messages.transport, model)
+        self._follow_models()
 
     def release_models_and_optimizers(self) -> None:
         """Drop the references to models and optimizers, and stop following their skipped steps."""

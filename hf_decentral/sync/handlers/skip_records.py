@@ -177,12 +177,9 @@ class Attempts:
         if self.pending:
             self._stepped.add(self.pending)
             self._never_stepped = self._unstepped - self._stepped
-            self._fewest_collectives_before_step = min(
-                self._collectives_since_pass,
-                self._collectives_since_pass
-                if self._fewest_collectives_before_step is None
-                else self._fewest_collectives_before_step,
-            )
+            fewest = self._fewest_collectives_before_step
+            if fewest is None or self._collectives_since_pass < fewest:
+                self._fewest_collectives_before_step = self._collectives_since_pass
         self.follows.update(earlier)
         self.pending = None
 
