@@ -21,7 +21,7 @@ _CLOSE_SECONDS = 1.0
 # Side streams that wait in get_future(). With two, a hook prepares a bucket while the last one is in flight.
 _future_lanes = cycle((-6, -7))
 _COPY_LANE = -1
-_IDLE_LANE = -2
+_IDLE_LANE = -8  # -2 to -5 copy offloaded residuals, and so may wait for NCCL
 # torch deals out 32 streams of each priority in rotation, so a "new" one may be NCCL's. NCCL takes priority 0
 # or the highest, and FSDP2 takes -1.
 _STREAM_PRIORITY = -2
