@@ -11,11 +11,8 @@ from hf_decentral.plugin.report.figures import (
     compute_run_metrics,
     estimate_stock_steps,
     is_stock_job_the_baseline,
-    remove_key_prefix,
 )
-from hf_decentral.plugin.report.gain import (
-    describe_gain,
-)
+from hf_decentral.plugin.report.gain import describe_gain
 from hf_decentral.plugin.report.summary import RunSummary
 from hf_decentral.sync.handlers.job_clock import JobTimes
 from hf_decentral.utils.log import PREFIX, format_seconds
@@ -33,7 +30,10 @@ def format_early_line(summary: RunSummary, steps: Sequence[JobTimes], has_advise
     mean_step = times.scaled(1 / len(usual_steps))
     seconds = sum(mean_step.spent.values())
     end_share = summary.stream.catch_up_seconds / seconds if summary.stream else 0.0
-    stock_steps = _estimate_usual_stock_steps(replace(summary, mean_step=mean_step), seconds)
+    # The stock job's step is estimated from a usual step, since the run's totals include its warm-up.
+    metrics = compute_run_metrics(summary) | {"step_seconds": seconds}
+    usual = replace(summary, mean_step=mean_step)
+    stock_steps = estimate_stock_steps(usual, metrics, lambda totals: totals.compute_seconds)
 
     if is_stock_job_the_baseline(summary, stock_steps):
         gain = stock.describe_gain_over_stock(
@@ -61,10 +61,3 @@ def format_early_line(summary: RunSummary, steps: Sequence[JobTimes], has_advise
         line += f"; {advice}"
     line = f"{line.removesuffix('.')}."  # the advice may end in a command with "..."
     return f"{line}\n{PREFIX} {faster}." if faster and not has_advised else line
-
-
-def _estimate_usual_stock_steps(summary: RunSummary, seconds: float) -> stock.StockSteps:
-    """Estimate the stock job's step from a usual step, since the run's totals include its warm-up."""
-    metrics = remove_key_prefix(compute_run_metrics(summary))
-    metrics["step_seconds"] = seconds
-    return estimate_stock_steps(summary, metrics, lambda totals: totals.compute_seconds)

@@ -2,23 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import asdict
 from statistics import fmean
 
 from hf_decentral.plugin.report import stock
 from hf_decentral.plugin.report.summary import RunSummary
-from hf_decentral.sync.handlers.job_clock import JobTimes
 from hf_decentral.sync.handlers.tally import TrainingTotals
 from hf_decentral.sync.transport.link_test import LinkBandwidth
 from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.utils.network import estimate_tcp_rate
 
-KEY_PREFIX = "sync_"
-
 
 def compute_run_metrics(summary: RunSummary) -> dict[str, float]:
-    """Return a run's metrics for experiment trackers, such as time and bytes per step, where known."""
+    """Return a run's metrics, such as time and bytes per step, where known."""
     all_processes = [totals for unit in summary.totals for totals in unit]
     processes = [totals for totals in all_processes if totals.steps > 1]  # the first step is not counted
     is_complete = summary.is_complete and len(processes) == len(all_processes)
@@ -34,60 +31,40 @@ def compute_run_metrics(summary: RunSummary) -> dict[str, float]:
 
     if processes:
         metrics["step_seconds"] = fmean(t.seconds / (t.steps - 1) for t in processes)
-    if processes and summary.times is not None:
-        metrics |= _compute_speedup_metrics(summary, summary.times)
+    times = summary.times
+    if processes and times is not None:
+        metrics["speedup"] = times.speedup
+        metrics["speedup_over_fastest"] = summary.baselines.compute_gain_over_fastest(times)
+        if summary.tokens.saved_share:
+            metrics["speedup_from_padding"] = summary.baselines.compute_padding_gain(times)
+        for part in ("evaluation", "checkpoints", "collectives"):
+            metrics[f"{part}_seconds"] = times.spent[part]
+
     if is_complete:
-        metrics |= _compute_traffic_metrics(processes, len(summary.totals))
+        units = len(summary.totals)
+        metrics["bytes_per_step"] = sum(t.sent_bytes / (t.steps - 1) for t in processes) / units
+        metrics["ddp_bytes_per_step"] = sum(t.ddp_bytes / (t.steps - 1) for t in processes) / units
+        averaged_bytes = sum(t.averaged_bytes / (t.steps - 1) for t in processes) / units
+        if averaged_bytes:
+            metrics["averaged_bytes_per_step"] = averaged_bytes
 
     if processes and all(t.waited_seconds is not None for t in processes):
         metrics["wait_share"] = fmean(min(1.0, (t.waited_seconds or 0.0) / t.seconds) for t in processes)
     if "wait_share" in metrics and is_complete:
-        metrics |= _find_slowest_host(summary.compute_seconds)
+        seconds = summary.compute_seconds
+        if len(seconds) > 1 and min(seconds.values()) > 0:
+            metrics["slowest"] = max(seconds, key=seconds.__getitem__)
+            metrics["slowest_factor"] = max(seconds.values()) / min(seconds.values())
         if summary.link is not None and not summary.is_ddp:
             busy = max(map(_compute_busy_seconds, processes))
             shortest, longest = _estimate_ddp_step_time(summary, summary.link, busy, metrics)
             metrics["ddp_step_seconds_min"] = shortest
             metrics["ddp_step_seconds_max"] = longest
-    return {KEY_PREFIX + name: value for name, value in metrics.items()}
-
-
-def remove_key_prefix(metrics: Mapping[str, float]) -> dict[str, float]:
-    """Return the metrics without the prefix that their names have in experiment trackers."""
-    return {name.removeprefix(KEY_PREFIX): value for name, value in metrics.items()}
-
-
-def _compute_speedup_metrics(summary: RunSummary, times: JobTimes) -> dict[str, float]:
-    metrics = {
-        "speedup": times.speedup,
-        "speedup_over_fastest": summary.baselines.compute_gain_over_fastest(times),
-    }
-    if summary.tokens.saved_share:
-        metrics["speedup_from_padding"] = summary.baselines.compute_padding_gain(times)
-    for part in ("evaluation", "checkpoints", "collectives"):
-        metrics[f"{part}_seconds"] = times.spent[part]
-    return metrics
-
-
-def _compute_traffic_metrics(processes: Sequence[TrainingTotals], num_units: int) -> dict[str, float]:
-    metrics = {
-        "bytes_per_step": sum(t.sent_bytes / (t.steps - 1) for t in processes) / num_units,
-        "ddp_bytes_per_step": sum(t.ddp_bytes / (t.steps - 1) for t in processes) / num_units,
-    }
-    averaged_bytes = sum(t.averaged_bytes / (t.steps - 1) for t in processes) / num_units
-    if averaged_bytes:
-        metrics["averaged_bytes_per_step"] = averaged_bytes
     return metrics
 
 
 def _compute_busy_seconds(totals: TrainingTotals) -> float:
     return max(0.0, totals.seconds - (totals.waited_seconds or 0.0)) / (totals.steps - 1)
-
-
-def _find_slowest_host(seconds: Mapping[int, float]) -> dict[str, float]:
-    if len(seconds) < 2 or min(seconds.values()) <= 0:
-        return {}
-    slowest = max(seconds, key=seconds.__getitem__)
-    return {"slowest": slowest, "slowest_factor": seconds[slowest] / min(seconds.values())}
 
 
 def get_one_connection_bandwidth(link: LinkBandwidth) -> LinkBandwidth:

@@ -12,17 +12,8 @@ from hf_decentral.plugin.report.advice import (
     list_wait_causes,
 )
 from hf_decentral.plugin.report.fastest import NOTICEABLE
-from hf_decentral.plugin.report.figures import (
-    estimate_stock_steps,
-    is_stock_job_the_baseline,
-    remove_key_prefix,
-)
-from hf_decentral.plugin.report.gain import (
-    describe_doubt,
-    describe_gain,
-    describe_padding,
-    describe_parts,
-)
+from hf_decentral.plugin.report.figures import estimate_stock_steps, is_stock_job_the_baseline
+from hf_decentral.plugin.report.gain import describe_doubt, describe_gain, describe_padding, describe_parts
 from hf_decentral.plugin.report.summary import RunSummary
 from hf_decentral.sync.handlers.job_clock import JobTimes
 from hf_decentral.sync.handlers.tally import HostFaultCounts
@@ -46,7 +37,6 @@ def format_report(summary: RunSummary, metrics: Mapping[str, float]) -> str:
 
     A row that would tell nothing is left out, so that the others are read.
     """
-    metrics = remove_key_prefix(metrics)
     steps = max(summary.job_steps, *(totals.steps for unit in summary.totals for totals in unit))
     if "step_seconds" not in metrics:
         return f"{PREFIX} one step is too few for a report."

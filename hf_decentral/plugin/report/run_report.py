@@ -40,6 +40,7 @@ if TYPE_CHECKING:
 Figures = dict[str, float]
 # A Trainer pushes no file to the Hub whose name begins with an underscore. This one has host names.
 FILE_NAME = "_decentral_report.txt"
+_KEY_PREFIX = "sync_"  # of the metrics in experiment trackers
 _unfinished_reports: dict[RunReport, None] = {}  # the dict serves as an ordered set
 
 
@@ -361,7 +362,8 @@ class RunReport:
                     text = format_report(summary, figures)
                     if self._is_automatic:
                         text = self._end_automatic_run(summary, text, figures)
-                    self._metrics_and_text = figures, text
+                    prefixed = {_KEY_PREFIX + name: value for name, value in figures.items()}
+                    self._metrics_and_text = prefixed, text
         return self._metrics_and_text[0]
 
     def _end_automatic_run(self, summary: RunSummary, report: str, figures: Figures) -> str:
@@ -370,20 +372,18 @@ class RunReport:
         The speedup in ``figures`` becomes that line's.
         """
         from hf_decentral.plugin.report.auto_lines import is_stock_job
-        from hf_decentral.plugin.report.figures import KEY_PREFIX
         from hf_decentral.plugin.report.saving import describe_saving, estimate_saving
 
         choice = self._state.choice
-        speedup_key = f"{KEY_PREFIX}speedup"
         if choice is not None and is_stock_job(choice, self._is_sharded):
             if summary.compares_with_stock:  # the run is the user's own job
-                figures[speedup_key] = 1.0
+                figures["speedup"] = 1.0
             return ""
         saving = estimate_saving(summary, choice, self._model_bytes)
         if saving is None:
-            figures.pop(speedup_key, None)
+            figures.pop("speedup", None)
         else:
-            figures[speedup_key] = saving.speedup
+            figures["speedup"] = saving.speedup
         line = f"{describe_saving(summary, saving)} Device: {summary.devices}."
         self._model_bytes = 0  # a further training has no new start
         self._details += [report, line]

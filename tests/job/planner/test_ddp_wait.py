@@ -36,7 +36,7 @@ def report_steps(parameters, machines, gigabits, compute):
     names = {machine: str(machine) for machine in range(machines)}
     link = LinkBandwidth(1e9 * gigabits, False)
     metrics = compute_run_metrics(RunSummary("machine", totals, dict.fromkeys(names, compute), names, link))
-    return metrics["sync_ddp_step_seconds_min"], metrics["sync_ddp_step_seconds_max"]
+    return metrics["ddp_step_seconds_min"], metrics["ddp_step_seconds_max"]
 
 
 def describe_wait(share, workers):

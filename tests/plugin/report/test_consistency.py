@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from hf_decentral.plugin import lifecycle
-from hf_decentral.plugin.report.figures import compute_run_metrics, estimate_stock_steps, remove_key_prefix
+from hf_decentral.plugin.report.figures import compute_run_metrics, estimate_stock_steps
 from hf_decentral.plugin.report.final_report import format_report
 from hf_decentral.plugin.report.saving import estimate_saving
 from hf_decentral.plugin.report.summary import RunSummary
@@ -27,7 +27,7 @@ def report_ddp(other_wait):
     totals = [[TrainingTotals(11, 10.0, waited, 8e7, 8e7, 1.0)] for waited in (0.3, other_wait)]
     summary = RunSummary("machine", totals, {0: 1.0, 1: 1.0}, {0: "a", 1: "b"}, is_ddp=True, times=times)
     metrics = compute_run_metrics(summary)
-    return format_report(summary, metrics), metrics["sync_wait_share"]
+    return format_report(summary, metrics), metrics["wait_share"]
 
 
 def test_plain_ddp_is_not_told_of_encoding():
@@ -79,7 +79,7 @@ def test_one_machine_takes_as_long_in_the_report_as_in_the_last_line(monkeypatch
         job_steps=41,
         compares_with_stock=True,
     )
-    steps = estimate_stock_steps(summary, remove_key_prefix(compute_run_metrics(summary)))
+    steps = estimate_stock_steps(summary, compute_run_metrics(summary))
     step, _ = steps["DDP on one machine"]
     assert step == pytest.approx(2 * fmean(lengths))
     first_step = 60 + lengths[0]

@@ -61,7 +61,7 @@ def test_both_lines_compare_with_a_faster_machine(monkeypatch, speeds, seconds, 
         assert [(float(x), name) for x, name in found] == fastest_first
         assert text.count("stock") == 1 and f"{found[0][1]} alone (the best stock choice)" in text
         assert advice in text and ("leave" in text) == bool(advice)
-    assert compute_run_metrics(run)["sync_speedup_over_fastest"] == pytest.approx(gains[-1], abs=0.006)
+    assert compute_run_metrics(run)["speedup_over_fastest"] == pytest.approx(gains[-1], abs=0.006)
 
 
 def test_under_another_launcher_both_lines_compare_with_the_stock_job():
@@ -120,7 +120,7 @@ def test_the_fastest_machine_alone_takes_as_long_as_the_planner_says():
     flags = "plan --params 1M --hosts 2 --link 1gbit --step-seconds 12.5 --speeds 1,4"
     output = " ".join(CliRunner().invoke(build_app("plan"), flags.split()).output.split())
     planned = re.search(r"the fastest machine alone: ([\d,]+) ms", output)[1].replace(",", "")
-    gain = compute_run_metrics(make_run((1, 4), 30))["sync_speedup_over_fastest"]
+    gain = compute_run_metrics(make_run((1, 4), 30))["speedup_over_fastest"]
     assert 30 * gain == pytest.approx(int(planned) / 1000, rel=0.01)
 
 

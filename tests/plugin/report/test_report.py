@@ -126,7 +126,7 @@ def lines(*args, **more):
 
 def estimate_ddp(link):
     metrics = compute_run_metrics(summarize(4.0, link))
-    return [round(metrics[f"sync_ddp_step_seconds_{end}"], 2) for end in ("min", "max")]
+    return [round(metrics[f"ddp_step_seconds_{end}"], 2) for end in ("min", "max")]
 
 
 def test_the_estimate_of_ddp_claims_only_what_the_link_test_allows():
