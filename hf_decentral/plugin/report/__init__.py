@@ -6,7 +6,6 @@ The main modules::
     run_record.py    ``RunRecord`` measures the steps, and builds the summary
     start_line.py    writes the startup message
     auto_lines.py    writes the few lines that replace it under ``method=auto``
-    rank_totals.py   passes each process's totals to rank 0
     summary.py       holds the measurements of all machines
     figures.py       computes the metrics from them
     early_line.py    writes the comparison after the first steps

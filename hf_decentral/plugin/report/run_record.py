@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import logging
+import time
 import weakref
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import replace
+from dataclasses import asdict, replace
 from statistics import median
 from typing import TYPE_CHECKING, Any
 
@@ -17,11 +19,6 @@ from hf_decentral.job.config.settings import Settings
 from hf_decentral.job.config.strategy import AUTO, OFF
 from hf_decentral.plugin.global_batch import explain_unused_balance
 from hf_decentral.plugin.report.fastest import Baselines, compute_pass_share
-from hf_decentral.plugin.report.rank_totals import (
-    publish_totals,
-    read_totals_of_other_ranks,
-    warn_if_step_counts_differ,
-)
 from hf_decentral.sync.chooser.step_ratios import is_ratio_assumed
 from hf_decentral.sync.codecs.gradients.formats import PLAIN
 from hf_decentral.sync.handlers.base import SyncHandler
@@ -47,6 +44,7 @@ EARLY_SAMPLES = 6
 # rank 0 has them at EARLY_STEP. The smaller count serves runs that restart counting after choosing a
 # topology.
 _EARLY_PUBLISH_STEPS = (EARLY_SAMPLES - 2, EARLY_STEP - 3)
+_PATIENCE_SECONDS = 5.0  # how long rank 0 waits for the final totals
 
 
 class RunRecord:
@@ -288,11 +286,24 @@ class RunRecord:
         return None
 
     def _write_totals_to_store(self, stage: str) -> None:
-        prefix = self._get_store_prefix(stage)
-        publish_totals(self._store, prefix, self._state.machines.rank, self._tally.get_totals())
+        """Pass this process's totals to rank 0 through the launcher's store, which needs no collective."""
+        key = self._get_store_key(stage, self._state.machines.rank)
+        self._store.set(key, json.dumps(asdict(self._tally.get_totals())))
 
-    def _get_store_prefix(self, stage: str) -> str:
-        return f"report/{self._report_number}/{stage}"
+    def _read_totals_by_rank(self, stage: str) -> dict[int, TrainingTotals]:
+        """Return the totals of rank 0, and those that the other ranks have published."""
+        totals_by_rank = {0: self._tally.get_totals()}
+        keys = {rank: self._get_store_key(stage, rank) for rank in range(1, len(self.unit_of_rank))}
+        deadline = time.monotonic() + (_PATIENCE_SECONDS if stage == "end" else 0.0)
+        while not self._store.check(list(keys.values())) and time.monotonic() < deadline:
+            time.sleep(0.01)
+        for rank, key in keys.items():
+            if self._store.check([key]):
+                totals_by_rank[rank] = TrainingTotals(**json.loads(self._store.get(key)))
+        return totals_by_rank
+
+    def _get_store_key(self, stage: str, rank: int) -> str:
+        return f"report/{self._report_number}/{stage}/{rank}"
 
     def build_run_summary(self, stage: str) -> RunSummary:
         """Return what rank 0 knows of the run at the stage "early" or "end"."""
@@ -345,14 +356,11 @@ class RunRecord:
         from hf_decentral.plugin.report.figures import get_one_connection_bandwidth
         from hf_decentral.plugin.report.summary import RunSummary
 
-        totals_by_rank = {0: self._tally.get_totals()}
-        totals_by_rank |= read_totals_of_other_ranks(
-            self._store, self._get_store_prefix(stage), len(self.unit_of_rank), wait=stage == "end"
-        )
+        totals_by_rank = self._read_totals_by_rank(stage)
         if stage == "end":
             self.on_end()
             if not self._replicas_differ:
-                warn_if_step_counts_differ(totals_by_rank)
+                _warn_if_step_counts_differ(totals_by_rank)
 
         missing = sorted({unit for rank, unit in enumerate(self.unit_of_rank) if rank not in totals_by_rank})
         by_unit: dict[int, list[TrainingTotals]] = {}
@@ -406,6 +414,23 @@ class RunRecord:
         units = shares.worker_hosts if summary.unit == "machine" else self.unit_of_rank
         summary = add_row_shares(summary, self._tally.recent_batch_shares, units)
         return add_measured_speeds(summary, shares, units)
+
+
+def _warn_if_step_counts_differ(totals_by_rank: dict[int, TrainingTotals]) -> None:
+    """Warn if All-Reduce processes took different numbers of optimizer steps, so their weights differ."""
+    steps = totals_by_rank[0].steps
+    others = [
+        f"process {rank} took {totals.steps}"
+        for rank, totals in totals_by_rank.items()
+        if totals.steps != steps
+    ]
+    if others:
+        logger.warning(
+            "Process 0 took %d optimizer steps, but %s. Outside join_uneven_inputs, their weights then "
+            "differ. Let all workers skip a step together.",
+            steps,
+            ", ".join(others),
+        )
 
 
 @contextmanager

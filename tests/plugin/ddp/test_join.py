@@ -11,7 +11,7 @@ from torch.distributed.algorithms.join import Join
 from torch.utils.data import DataLoader
 
 from hf_decentral.plugin import report
-from hf_decentral.plugin.report import rank_totals
+from hf_decentral.plugin.report import run_record
 from tests.plugin.loops import accelerator
 from tests.plugin.machines import PLAIN, attach
 from tests.processes import run
@@ -49,7 +49,7 @@ def train(rank, settings, steps, searches):
 
 def compare_with_stock(rank):
     os.environ["GROUP_RANK"] = str(rank)
-    rank_totals._PATIENCE_SECONDS = 0  # a worker without a step sends no figures
+    run_record._PATIENCE_SECONDS = 0  # a worker without a step sends no figures
     # Long enough for the choice of a format, the comparison of replicas and the early report.
     for steps, searches in (((0, 3, 17), False), ((17, 3, 0), True)):
         expected = train(rank, "stock", steps[rank], searches)

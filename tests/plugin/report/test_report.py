@@ -23,7 +23,7 @@ from hf_decentral.errors import MismatchError
 from hf_decentral.job.checkpoint.disks import warn_if_disks_not_shared
 from hf_decentral.job.config.sources import resolve_settings
 from hf_decentral.plugin.elastic import ElasticRunReport
-from hf_decentral.plugin.report import rank_totals
+from hf_decentral.plugin.report import run_record
 from hf_decentral.plugin.report.figures import compute_run_metrics
 from hf_decentral.plugin.report.final_report import format_report
 from hf_decentral.plugin.report.start_line import describe_loop_optimizer, describe_run
@@ -246,7 +246,7 @@ def _three_workers_on_two_hosts(rank, folder):
         seen[name] = trainer.train().metrics
         assert callback.last.keys() >= {key for key in seen[name] if key.startswith("sync_")}
 
-    rank_totals._PATIENCE_SECONDS = 0.3
+    run_record._PATIENCE_SECONDS = 0.3
     loop = Loop(**INT4)
     loop.train()
     dist.barrier()

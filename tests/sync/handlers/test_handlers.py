@@ -18,7 +18,7 @@ import torch
 
 from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments
 from hf_decentral.errors import MismatchError, PeerLost
-from hf_decentral.plugin.report import rank_totals
+from hf_decentral.plugin.report import run_record
 from hf_decentral.sync.codecs.gradients.formats import QUANTIZED
 from hf_decentral.sync.transport import lost
 from hf_decentral.trainer.residuals import QuantizationResidualCache
@@ -292,7 +292,7 @@ def a_lost_worker_is_named(rank, how):
     loop.plugin.gather(None)
     if rank == 1:
         os._exit(0)
-    rank_totals._PATIENCE_SECONDS = 0.0  # at exit, each earlier loop's report would wait for the lost worker
+    run_record._PATIENCE_SECONDS = 0.0  # at exit, each earlier loop's report would wait for the lost worker
     for each in (loop, with_buffer, early):
         with pytest.raises(PeerLost) as error:
             each.train(range(3))
