@@ -391,7 +391,7 @@ class RunRecord:
 
     def _add_gossip_costs(self, summary: RunSummary, stage: str) -> RunSummary:
         """Add gossip's step ratio to a summary, and the further costs of streamed gossip."""
-        from hf_decentral.plugin.report.stream_gain import StreamCosts
+        from hf_decentral.plugin.report.summary import StreamCosts
 
         if self._gossip_method is None:
             return summary

@@ -5,14 +5,45 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
+from hf_decentral.job.planner.job import Job
+from hf_decentral.job.planner.stream import estimate_catch_up_seconds
+from hf_decentral.job.planner.stream_costs import derive_conditions
 from hf_decentral.plugin.report.auto_advice import AutoOffer
 from hf_decentral.plugin.report.fastest import Baselines
-from hf_decentral.plugin.report.stream_gain import StreamCosts
+from hf_decentral.sync.chooser.step_ratios import estimate_stream_ratio
 from hf_decentral.sync.handlers.job_clock import JobTimes
 from hf_decentral.sync.handlers.state import Shares, StockJob
 from hf_decentral.sync.handlers.tally import HostFaultCounts, TrainingTotals
 from hf_decentral.sync.handlers.token_totals import TokenTotals
 from hf_decentral.sync.transport.link_test import LinkBandwidth
+
+
+@dataclass(frozen=True)
+class StreamCosts:
+    """The costs of a run's streamed gossip. It keeps no model alive.
+
+    Attributes:
+        waited_seconds: how long a mean step has waited for the other machines' fragments.
+    """
+
+    job: Job
+    period: int
+    waited_seconds: float = 0.0
+
+    @property
+    def catch_up_seconds(self) -> float:
+        """Each step's share of the expected wait at the end of the run."""
+        return estimate_catch_up_seconds(derive_conditions(self.job), self.job.steps)
+
+    def explain_further_steps(self) -> str:
+        """Return the advice for a run whose steps are fast enough, but too many."""
+        in_long_run = estimate_stream_ratio(self.job.training._replace(steps=0), self.period)
+        if estimate_stream_ratio(self.job.training, self.period) <= in_long_run:
+            return ""
+        return (
+            "the further steps take most of the gain; "
+            f"the link carries one bit of each weight in {self.period} steps, so a longer job gains more"
+        )
 
 
 @dataclass(frozen=True)

@@ -14,8 +14,7 @@ from hf_decentral.plugin.report.auto_advice import AutoOffer
 from hf_decentral.plugin.report.early_line import format_early_line
 from hf_decentral.plugin.report.figures import compute_run_metrics
 from hf_decentral.plugin.report.final_report import format_report
-from hf_decentral.plugin.report.stream_gain import StreamCosts
-from hf_decentral.plugin.report.summary import RunSummary
+from hf_decentral.plugin.report.summary import RunSummary, StreamCosts
 from hf_decentral.plugin.running_job import add_step_time
 from hf_decentral.sync.chooser.step_ratios import (
     Training,
