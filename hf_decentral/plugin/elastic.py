@@ -197,7 +197,7 @@ class ElasticRunRecord(RunRecord):
 
     def end_step(self) -> None:
         """End a step. The early comparison waits while this machine trains alone."""
-        handler = self._handler()
+        handler = self.handler
         clock = self._tally.clock
         if clock and isinstance(handler, ElasticHandler) and len(handler.slots) == 1:
             clock.recent.clear()

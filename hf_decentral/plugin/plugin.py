@@ -270,7 +270,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         config = replace(earlier.config, averaging=PLAIN)
         self._handler = make_handler(self.settings, self._strategy, config, self._get_gossip_options, False)
         self._handler.continue_from(earlier)
-        self.report.follow_handler(self._handler)
+        self.report.record.follow_handler(self._handler)
         self._handler.group_node_processes_into_one_worker(model)
 
         chooser = self._install_topology_chooser(self.accelerator)

@@ -18,7 +18,7 @@ import torch
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.job.config.strategy import AUTO, OFF
 from hf_decentral.plugin.global_batch import explain_unused_balance
-from hf_decentral.plugin.report.fastest import Baselines, compute_pass_share
+from hf_decentral.plugin.report.fastest import compute_pass_share
 from hf_decentral.sync.chooser.step_ratios import is_ratio_assumed
 from hf_decentral.sync.codecs.gradients.formats import PLAIN
 from hf_decentral.sync.handlers.base import SyncHandler
@@ -101,6 +101,11 @@ class RunRecord:
         # There is no such job under our launcher, or for a one-GPU script (same_batch).
         return not (is_under_our_launcher() or self.settings.same_batch)
 
+    @property
+    def handler(self) -> SyncHandler | None:
+        """The run's handler, unless it has been freed."""
+        return self._handler()
+
     def follow_handler(self, handler: SyncHandler) -> None:
         """Read the handler that has replaced the run's first one."""
         self._handler = weakref.ref(handler)
@@ -114,7 +119,7 @@ class RunRecord:
         self.settings = settings
         self.format_bits = None
         self._has_switched = True
-        handler = self._handler()
+        handler = self.handler
         if handler is not None:
             self._is_ddp = handler.uses_stock_all_reduce
             self._replicas_differ = handler.replicas_differ
@@ -172,7 +177,7 @@ class RunRecord:
         )
         next_worker = (machines.rank // processes_per_worker + 1) % workers
         self._tally.ring_successor_is_remote = next_worker in self._tally.remote_workers
-        handler = self._handler()
+        handler = self.handler
         if handler is not None:
             handler.traffic.stopwatch.on_gpu = device.type == "cuda"
 
@@ -184,7 +189,7 @@ class RunRecord:
 
     def _read_sync_and_script_wait_seconds(self) -> tuple[float, float]:
         """Return the seconds spent waiting for other workers, and those in the script's own collectives."""
-        handler = self._handler()
+        handler = self.handler
         if handler is not None:
             self._waited_seconds = handler.traffic.read_waited_seconds() or self._waited_seconds
         return self._waited_seconds, script_collectives.seconds
@@ -197,7 +202,7 @@ class RunRecord:
             with log_errors_as_warnings():
                 self._write_totals_to_store("early")
         clock = tally.clock
-        handler = self._handler()
+        handler = self.handler
         if clock is None or handler is None:
             return
 
@@ -219,7 +224,9 @@ class RunRecord:
             self.timed_steps.append(clock.latest)
 
         if has_new_method:
-            self._record_weight_itemsize(handler)
+            shards = [shard for optimizer in handler.optimizers for shard in get_trainable_shards(optimizer)]
+            if shards:
+                self._weight_itemsize = max(shards, key=torch.numel).itemsize
         self._copy_gossip_state_for_report(handler, has_new_method)
 
     def _get_machine_speed_and_world_size(self, handler: SyncHandler) -> tuple[float, int]:
@@ -231,11 +238,6 @@ class RunRecord:
         if not seconds:
             return len(local_ranks), num_processes
         return sum(seconds[0] / seconds[rank] for rank in local_ranks), num_processes
-
-    def _record_weight_itemsize(self, handler: SyncHandler) -> None:
-        shards = [shard for optimizer in handler.optimizers for shard in get_trainable_shards(optimizer)]
-        if shards:
-            self._weight_itemsize = max(shards, key=torch.numel).itemsize
 
     def _copy_gossip_state_for_report(self, handler: SyncHandler, has_new_method: bool) -> None:
         """Copy what the report needs to know of gossip, since the optimizers may be freed before it."""
@@ -272,7 +274,7 @@ class RunRecord:
         # The choice is made for an average step, and these few may be longer, or may have compiled.
         busy = step.spent["computing"] + step.spent["exchange"]
         step = step.scaled(min(1.0, choice.compute_seconds / busy))
-        return Baselines(names={}, speeds={}).estimate_seconds_alone(step)  # the others have not reported yet
+        return sum(step.alone.values())
 
     # ---- the summary of all processes ----
 
@@ -331,7 +333,10 @@ class RunRecord:
         )
         if state.script_hook and summary.chosen_format == PLAIN:  # its gain is not this package's
             summary = replace(summary, chosen_format=state.script_hook, is_ddp=True)
-        if tally.clock and self._gossips_through_nccl():
+        handler = self.handler
+        handles = [] if handler is None else handler.handles
+        transports = [handle.transport for handle in handles if handle.stream is None]
+        if tally.clock and any(getattr(transport, "uses_nccl", False) for transport in transports):
             summary = replace(summary, first_passes=list(tally.clock.first_passes))
         if self._are_machines_on_one_computer():
             summary = replace(summary, is_one_computer=True, compares_with_stock=True)
@@ -343,13 +348,6 @@ class RunRecord:
             # A longer period or a shorter run than the choice has expected needs more steps.
             summary = replace(summary, step_ratio=max(summary.step_ratio, state.choice.step_ratio))
         return self._add_batch_shares_to_summary(summary)
-
-    def _gossips_through_nccl(self) -> bool:
-        handler = self._handler()
-        handles = [] if handler is None else handler.handles
-        return any(
-            handle.stream is None and getattr(handle.transport, "uses_nccl", False) for handle in handles
-        )
 
     def _summarize_totals_of_all_ranks(self, stage: str) -> RunSummary:
         """Return a summary with the totals of all processes that have published theirs."""

@@ -10,8 +10,7 @@ from __future__ import annotations
 import atexit
 import os
 import sys
-import weakref
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -63,7 +62,6 @@ class RunReport:
 
     def __init__(self, handler: SyncHandler, settings: Settings, trackers: Iterable[Any] = ()) -> None:
         self.record = self.record_class(handler, settings)
-        self._handler = weakref.ref(handler)
         self._tally = handler.tally
         self._state = handler.state
         self._trackers = trackers
@@ -85,11 +83,6 @@ class RunReport:
         self._has_printed_early_line = False
         self._has_advised = False
         self._metrics_and_text: tuple[Figures, str] | None = None
-
-    def follow_handler(self, handler: SyncHandler) -> None:
-        """Read the handler that has replaced the run's first one."""
-        self._handler = weakref.ref(handler)
-        self.record.follow_handler(handler)
 
     @property
     def _is_reporting_rank(self) -> bool:
@@ -151,7 +144,7 @@ class RunReport:
         """Announce a loop's global batch, once the script prepares its first loader."""
         if self._state.has_trainer or self._batch_description:
             return
-        handler = self._handler()
+        handler = self.record.handler
         if handler is not None:
             self.announce_batch(
                 describe_loop_batch(accelerator, self.record.settings, prepared, handler.config.workers)
@@ -178,7 +171,7 @@ class RunReport:
         if self._is_automatic:  # its choice gives the further steps
             self._announce_choice()
             return
-        handler = self._handler()
+        handler = self.record.handler
         if (
             self._has_estimated_step_ratio
             or not self.record.unit_of_rank
@@ -208,13 +201,11 @@ class RunReport:
 
         # The shapes are reversed to match the order in which backward produces the gradients.
         shapes = dict(reversed(list(get_trainable_shapes(model).items())))
+        if not shapes:
+            return ""
         bits = FormatBits(shapes, workers, hosts, device.type == "cpu", self._state.is_fine_tuning)
-        self.record.format_bits = bits if shapes else None
-        return (
-            self.record.format_bits.describe(self.record.get_gradient_format())
-            if self.record.format_bits
-            else ""
-        )
+        self.record.format_bits = bits
+        return bits.describe(self.record.get_gradient_format())
 
     def _describe_extra_steps_to_same_loss(self, handler: SyncHandler, steps: int) -> str:
         has_neighbours = len(self._state.machines.hosts) > 1 or self._state.has_other_launches
@@ -290,7 +281,7 @@ class RunReport:
         self.record.end_step()
         self._announce_choice()
         clock = self._tally.clock
-        if clock is None or self._handler() is None or self._has_printed_early_line:
+        if clock is None or self.record.handler is None or self._has_printed_early_line:
             return
         if len(clock.recent) == 1 and not self._has_advised:
             with log_errors_as_warnings():
@@ -298,7 +289,11 @@ class RunReport:
         if self.record.steps >= EARLY_STEP and len(clock.recent) >= EARLY_SAMPLES:
             self._has_printed_early_line = True
             with log_errors_as_warnings():
-                self._print_early_speed_comparison(clock.recent)
+                from hf_decentral.plugin.report.early_line import format_early_line
+
+                summary = self.record.build_run_summary("early")
+                if summary.times is not None:
+                    self._print_detail(format_early_line(summary, clock.recent, self._has_advised))
 
     def _advise_at_once(self, step: JobTimes) -> None:
         """Advise ``method=auto`` after one usual step of the run's method, since a step may take minutes."""
@@ -318,13 +313,6 @@ class RunReport:
         if advice:
             self._has_advised = True
             print_status(f"{PREFIX} {advice}.")
-
-    def _print_early_speed_comparison(self, recent_steps: Sequence[JobTimes]) -> None:
-        from hf_decentral.plugin.report.early_line import format_early_line
-
-        summary = self.record.build_run_summary("early")
-        if summary.times is not None:
-            self._print_detail(format_early_line(summary, recent_steps, self._has_advised))
 
     # ---- the final report ----
 
