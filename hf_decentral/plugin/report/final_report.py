@@ -9,11 +9,12 @@ from hf_decentral.plugin.report.advice import (
     advise_on_method,
     advise_on_overlap,
     advise_on_small_gain,
+    describe_parts,
     list_wait_causes,
 )
 from hf_decentral.plugin.report.fastest import NOTICEABLE
 from hf_decentral.plugin.report.figures import estimate_stock_steps, is_stock_job_the_baseline
-from hf_decentral.plugin.report.gain import describe_doubt, describe_gain, describe_padding, describe_parts
+from hf_decentral.plugin.report.gain import describe_doubt, describe_gain, describe_padding
 from hf_decentral.plugin.report.summary import RunSummary
 from hf_decentral.sync.handlers.job_clock import JobTimes
 from hf_decentral.sync.handlers.tally import HostFaultCounts

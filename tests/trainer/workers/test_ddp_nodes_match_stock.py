@@ -17,7 +17,7 @@ from torch.utils.data import IterableDataset
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
 from hf_decentral.errors import CheckpointError
-from hf_decentral.plugin.report.gain import describe_parts, explain_small_gain
+from hf_decentral.plugin.report.advice import describe_parts, explain_small_gain
 from hf_decentral.sync.handlers.job_clock import JobTimes
 from hf_decentral.sync.transport.script_totals import script_collectives
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
