@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Sequence, Set
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
+import torch
 from accelerate import Accelerator
 from torch import Tensor, nn
 from torch._compile import _disable_dynamo
+from torch.distributed.fsdp import CPUOffloadPolicy
+from torch.optim import Optimizer
 
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.plugin import node_memory
@@ -17,12 +20,14 @@ from hf_decentral.plugin.backend import BETWEEN, INSIDE, NodeBackend
 from hf_decentral.plugin.fsdp import mesh
 from hf_decentral.plugin.fsdp.conversion import was_fsdp1
 from hf_decentral.plugin.fsdp.files import FsdpFiles
-from hf_decentral.plugin.fsdp.worker import ShardedWorker, compute_footprint
+from hf_decentral.plugin.fsdp.preparation import Fsdp1Preparation
+from hf_decentral.plugin.fsdp.unused import UnusedParameters
 from hf_decentral.plugin.sharded_start import replace_fsdp_broadcast
 from hf_decentral.sync.allreduce.reducer.sharded import ShardedUsageCheck
 from hf_decentral.sync.codecs.gradients.formats import PLAIN, is_quantized
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.handlers.state import StockJob
+from hf_decentral.sync.replicas.parameters import get_params
 from hf_decentral.sync.transport import messages
 from hf_decentral.utils.combinations import FSDP2, NOT_STOCK, make_refusal
 from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install_wrappers, wraps_method
@@ -32,7 +37,7 @@ class FsdpBackend(NodeBackend):
     """Leaves the exchange between a mesh's replicas to the handler. Without replicas, FSDP is stock."""
 
     files_class = FsdpFiles
-    _worker: ShardedWorker | None = None
+    _fsdp1: Fsdp1Preparation | None = None
 
     def __init__(self, accelerator: Accelerator) -> None:
         self._usage = ShardedUsageCheck()
@@ -60,10 +65,18 @@ class FsdpBackend(NodeBackend):
         """Take the run's handler, and adapt the Accelerator unless the run is stock."""
         super().connect(handler, settings)
         handler.state.stock = StockJob("FSDP", "FSDP's hybrid sharding in bf16")
-        if not handler.uses_stock_all_reduce or was_fsdp1(self._accelerator):
-            self._worker = ShardedWorker(self._accelerator, handler, settings)
-        if settings.same_batch and self._accelerator.is_fsdp2:
-            install_wrappers(self._accelerator, self._check_usage)
+        accelerator = self._accelerator
+        if was_fsdp1(accelerator):
+            self._fsdp1 = Fsdp1Preparation(accelerator, handler)
+        self._is_adapted = not handler.uses_stock_all_reduce or was_fsdp1(accelerator)
+        # Whole gradients let a step's passes use different parameters. same_batch promises that, and
+        # a job with a declared mesh accumulates as it does under stock Accelerate.
+        is_declared = not isinstance(accelerator.parallelism_config, mesh.NodeParallelism)
+        if self._is_adapted and not (settings.same_batch or is_declared):
+            install_wrappers(accelerator, _accumulate_in_shards)
+            self._unused = UnusedParameters(accelerator, handler)
+        if settings.same_batch and accelerator.is_fsdp2:
+            install_wrappers(accelerator, self._check_usage)
 
     @wraps_method(AcceleratorLayer.BACKEND, "backward")
     @_disable_dynamo
@@ -88,9 +101,31 @@ class FsdpBackend(NodeBackend):
         if has_model := any(isinstance(item, nn.Module) for item in args):
             self._usage = ShardedUsageCheck()
         with self.send_only_differing_weights(), self.shard_inside_replica() if has_model else nullcontext():
-            return (
-                self._worker.prepare(original, *args, **kwargs) if self._worker else original(*args, **kwargs)
-            )
+            if self._is_adapted and any(isinstance(item, nn.Module | Optimizer) for item in args):
+                self._check_memory(args)
+            if self._fsdp1:
+                return self._fsdp1.prepare(original, *args, **kwargs)
+            return original(*args, **kwargs)
+
+    def _check_memory(self, items: Sequence[Any]) -> None:
+        """Tell every node if the models will not fit one. Collective."""
+        accelerator = self._accelerator
+        models = [item for item in (*items, *accelerator._models) if isinstance(item, nn.Module)]
+        model = nn.ModuleList(models)
+        optimizer = next((item for item in items if isinstance(item, Optimizer)), None)
+        optimized = get_params(optimizer) if optimizer else ()
+        trained = {p for p in optimized if p.requires_grad} & set(model.parameters())
+        copies = node_memory.count_state_copies(optimizer, self._settings)
+        footprint = _compute_footprint(accelerator, model, trained, copies)
+        gpus = accelerator.num_processes // self._handler.config.workers
+        capacity = node_memory.Capacity.read(accelerator.device)
+        # A declared replica may span several hosts.
+        places = self._handler.state.machines.places
+        capacity = capacity._replace(host=capacity.host * max(1, len(set(places[:gpus]))))
+        node_memory.warn_of_one_thread(footprint, gpus)
+        node_memory.check_model_fits_node(
+            footprint, gpus, capacity, self._handler.gather, "fsdp_offload_params: true"
+        )
 
     @contextmanager
     def shard_inside_replica(self) -> Iterator[None]:
@@ -149,5 +184,32 @@ def find_fsdp_obstacle(accelerator: Accelerator, model: nn.ModuleList, node_size
     else:
         raise make_refusal(NOT_STOCK, "sharding across all processes")
     trained = {p for p in model.parameters() if p.requires_grad}
-    footprint = compute_footprint(accelerator, model, trained, node_memory.ADAM_COPIES)
+    footprint = _compute_footprint(accelerator, model, trained, node_memory.ADAM_COPIES)
     return node_memory.find_memory_obstacle(footprint, gpus, stock_gpus, accelerator.device)
+
+
+def _compute_footprint(
+    accelerator: Accelerator, model: nn.Module, trained: Set[Tensor], copies: int
+) -> node_memory.Footprint:
+    """Return a model's memory needs under FSDP2, with ``copies`` further values for each trained weight."""
+    params = set(model.parameters())
+    # Accelerate keeps trainable weights in fp32, unless the model has weights of 4 bits.
+    is_upcast = accelerator.mixed_precision != "no" and not any(hasattr(p, "quant_state") for p in params)
+    is_offloaded = isinstance(accelerator.state.fsdp_plugin.cpu_offload, CPUOffloadPolicy)
+    return node_memory.Footprint(
+        trained=sum(p.numel() for p in trained),
+        frozen_bytes=sum(p.numel() * p.itemsize for p in params - trained),
+        weight_bytes=torch.float32.itemsize if is_upcast else min((p.itemsize for p in trained), default=0),
+        copies=copies,
+        offloaded=node_memory.ALL_PARTS if is_offloaded else (),
+    )
+
+
+@wraps_method(AcceleratorLayer.BACKEND, "no_sync")
+@contextmanager
+def _accumulate_in_shards(original: Method, model: Any) -> Iterator[None]:
+    """Postpone only the exchange between nodes. Accelerate would keep whole gradients on every GPU."""
+    with original(model):  # its exit turns both flags below on again
+        model.set_requires_gradient_sync(True)
+        model.set_requires_all_reduce(False)
+        yield
