@@ -5,11 +5,9 @@ nodes.py          the node as DeepSpeed's data-parallel group, from before the m
 partition.py      where ZeRO keeps this process's weights and gradients
 weights.py        those weights, for gossip and for checkpoints
 optimizer.py      ZeRO's whole step as a torch optimizer, and its state by parameter
-gradients.py      quantized All-Reduce of the nodes' gradients
 model_files.py    loads a Trainer's model files and optimizer.pt, or stock DeepSpeed's (stock_checkpoint.py)
 engine_files.py   the engine's own save_checkpoint() and load_checkpoint()
-memory.py         what the job keeps in a node's memory
-backend.py        connects these to an Accelerator
+backend.py        connects these to an Accelerator, checks a node's memory, and averages the nodes' gradients
 
 DeepSpeed is optional, so only functions import it.
 """

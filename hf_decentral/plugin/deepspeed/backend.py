@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any, cast
 
+import torch
 from accelerate import Accelerator
 from accelerate.optimizer import AcceleratedOptimizer
 from torch import nn
@@ -14,20 +15,23 @@ from hf_decentral.job.config.settings import Settings
 from hf_decentral.plugin import node_memory
 from hf_decentral.plugin.backend import BETWEEN, NodeBackend, check_node_sizes
 from hf_decentral.plugin.deepspeed import config as configs
-from hf_decentral.plugin.deepspeed import memory
 from hf_decentral.plugin.deepspeed.engine_files import EngineFiles
-from hf_decentral.plugin.deepspeed.gradients import average_before_steps
 from hf_decentral.plugin.deepspeed.model_files import ZeroFiles
 from hf_decentral.plugin.deepspeed.nodes import NodeGroups, check_model
 from hf_decentral.plugin.deepspeed.optimizer import ZeroOptimizer
 from hf_decentral.plugin.deepspeed.partition import Partition
 from hf_decentral.plugin.deepspeed.weights import MasterSlices, ZeroWeights
+from hf_decentral.plugin.node_memory import Footprint, Part
 from hf_decentral.sync.codecs.gradients.formats import AUTO_FORMAT, count_messages
 from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
 from hf_decentral.sync.handlers.state import StockJob
 from hf_decentral.sync.replicas.parameters import get_full_shape
 from hf_decentral.sync.transport.processes import compute_ring_traffic_factor, get_backend
 from hf_decentral.utils.method_wrappers import Method
+
+OFFLOAD_LINE = "offload_optimizer_device: cpu"
+_SHARDED_BY_STAGE: tuple[Part, ...] = ("optimizer", "gradients", "weights")  # each stage adds one
+_SUB_GROUP_SIZE = 10**9  # DeepSpeed's default
 
 
 class ZeroBackend(NodeBackend):
@@ -93,13 +97,11 @@ class ZeroBackend(NodeBackend):
         optimizer = next((item for item in items if isinstance(item, Optimizer)), None)
         copies = node_memory.count_state_copies(optimizer, self._settings)
         for model in (item for item in items if isinstance(item, nn.Module)):
-            footprint = memory.compute_footprint(model, config, copies)
+            footprint = compute_footprint(model, config, copies)
             gpus = self._groups.inside.size()
             capacity = node_memory.Capacity.read(self._accelerator.device)
             node_memory.warn_of_one_thread(footprint, gpus)
-            node_memory.check_model_fits_node(
-                footprint, gpus, capacity, self._handler.gather, memory.OFFLOAD_LINE
-            )
+            node_memory.check_model_fits_node(footprint, gpus, capacity, self._handler.gather, OFFLOAD_LINE)
 
     def _connect_engine(self, engine: Any) -> None:
         weights = ZeroWeights(engine.module, self._groups.inside)
@@ -117,9 +119,66 @@ class ZeroBackend(NodeBackend):
         optimizer = files.optimizer = ZeroOptimizer(engine, partition, slices)
         self._accelerator._optimizers.append(_ListedOptimizer(optimizer, engine.optimizer))
         if isinstance(self._handler, AllReduceHandler):
-            average_before_steps(engine, partition, optimizer, self._handler)
+            _average_before_steps(engine, partition, optimizer, self._handler)
         else:
             self._handler.models.append(engine)  # its weights are equal already
+
+
+def _average_before_steps(
+    engine: Any, partition: Partition, optimizer: ZeroOptimizer, handler: AllReduceHandler
+) -> None:
+    """Make each step of an engine use the mean of all nodes' gradients. Collective.
+
+    They are averaged in a quantized format, after ZeRO has reduced them and before it clips.
+    """
+    names = {p: name for name, p in engine.module.named_parameters()}
+    shapes = {names[shard.param]: get_full_shape(shard.param) for shard, _ in partition.list_masters()}
+    # The handler compares and repairs the master weights, and not the model's copies of them.
+    reducer = handler.prepare_slices(nn.ParameterList(optimizer.local_slices))
+    reducer._prepare_slices(shapes, sum(rows.numel() for rows in optimizer.local_slices), engine.device)
+    reducer._send_residuals_before_forward(engine)
+
+    def average() -> None:
+        gradients = partition.list_gradients()
+        rows = {
+            names[shard.param] + suffix: view
+            for shard, gradient in gradients
+            for suffix, view in shard.split_into_rows(gradient).items()
+        }
+        reducer._average_slices(rows, engine.device)
+        partition.record_changed_gradients(gradients)
+
+    optimizer.average_gradients = average
+
+
+def compute_footprint(model: nn.Module, config: dict[str, Any], copies: int) -> Footprint:
+    """Return a model's memory needs under a DeepSpeed config.
+
+    ``copies`` is how many values the optimizer and gossip keep for each trainable parameter.
+    """
+    config = configs.resolve_aliases(config)
+    zero = config.get("zero_optimization", {})
+    sharded = _SHARDED_BY_STAGE[: zero.get("stage", 0)]
+    offloads: dict[Part, str] = {
+        "optimizer": "offload_optimizer",
+        "gradients": "offload_optimizer",
+        "weights": "offload_param",
+    }
+    is_half = any(config.get(name, {}).get("enabled") for name in ("bf16", "fp16"))
+    size = (torch.bfloat16 if is_half else torch.float32).itemsize
+    counts = {p: get_full_shape(p).numel() for p in model.parameters()}
+    at_once = zero.get("sub_group_size", _SUB_GROUP_SIZE) if "weights" in sharded else sum(counts.values())
+    at_once = _SUB_GROUP_SIZE if at_once == "auto" else int(float(at_once))
+    return Footprint(
+        trained=sum(count for p, count in counts.items() if p.requires_grad),
+        frozen_bytes=sum(count * min(size, p.itemsize) for p, count in counts.items() if not p.requires_grad),
+        weight_bytes=size,
+        master_bytes=torch.float32.itemsize,
+        copies=copies,
+        sharded=sharded,
+        offloaded=[part for part in sharded if (zero.get(offloads[part]) or {}).get("device") == "cpu"],
+        update_elements=at_once if is_half and not configs.is_optimizer_offloaded(config) else 0,
+    )
 
 
 def find_zero_obstacle(accelerator: Accelerator, model: nn.ModuleList, node_sizes: list[int]) -> str:
@@ -132,7 +191,7 @@ def find_zero_obstacle(accelerator: Accelerator, model: nn.ModuleList, node_size
     largest = max((get_full_shape(p).numel() for p in model.parameters() if p.requires_grad), default=0)
     if model and largest < 2 * gpus**2:  # with more, ZeRO's padding leaves each process a slice
         raise configs.make_zero_refusal("too few trained weights", f"no parameter has over {largest}")
-    footprint = memory.compute_footprint(model, config, node_memory.ADAM_COPIES)
+    footprint = compute_footprint(model, config, node_memory.ADAM_COPIES)
     return node_memory.find_memory_obstacle(footprint, gpus, accelerator.num_processes, accelerator.device)
 
 

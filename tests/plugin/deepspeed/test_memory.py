@@ -4,7 +4,7 @@ import pytest
 from torch import nn
 
 from hf_decentral.errors import LaunchError
-from hf_decentral.plugin.deepspeed.memory import OFFLOAD_LINE, compute_footprint
+from hf_decentral.plugin.deepspeed.backend import OFFLOAD_LINE, compute_footprint
 from hf_decentral.plugin.node_memory import Capacity, check_model_fits_node
 from tests.streamed import record_warnings
 
