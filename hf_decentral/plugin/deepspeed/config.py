@@ -80,7 +80,11 @@ def check_config(config: Config) -> None:
     for path, row in _REFUSED.items():
         if _is_turned_on(value := _read_entry(config, path)):
             raise make_zero_refusal(row, f"DeepSpeed's config has {path}: {value}")
-    _check_offload(config)
+    for section in ("offload_optimizer", "offload_param"):
+        if _read_entry(config, f"{ZERO}.{section}.device") == "nvme":
+            raise make_zero_refusal("NVMe offload", f"DeepSpeed's {section} has the device nvme")
+    if (ratio := _read_entry(config, f"{ZERO}.offload_optimizer.ratio")) not in (None, 1):
+        raise make_zero_refusal("partial offload", f"DeepSpeed's offload_optimizer has the ratio {ratio}")
     has_wide_gradients = _read_entry(config, "data_types.grad_accum_dtype") == "fp32"
     if stage == 1 and has_wide_gradients and _read_entry(config, "bf16.enabled") is True:
         raise make_zero_refusal(
@@ -88,14 +92,6 @@ def check_config(config: Config) -> None:
             "DeepSpeed's config has stage 1 with bf16 and grad_accum_dtype fp32",
         )
     check_optimizer_name(str(_read_entry(config, "optimizer.type")))
-
-
-def _check_offload(config: Config) -> None:
-    for section in ("offload_optimizer", "offload_param"):
-        if _read_entry(config, f"{ZERO}.{section}.device") == "nvme":
-            raise make_zero_refusal("NVMe offload", f"DeepSpeed's {section} has the device nvme")
-    if (ratio := _read_entry(config, f"{ZERO}.offload_optimizer.ratio")) not in (None, 1):
-        raise make_zero_refusal("partial offload", f"DeepSpeed's offload_optimizer has the ratio {ratio}")
 
 
 def check_optimizer_name(name: str) -> None:
@@ -110,20 +106,15 @@ def check_settings(settings: Settings) -> None:
     if strategy.switch_step is not None or settings.cluster or settings.write_cluster:
         raise make_zero_refusal("a changing topology", f"DeepSpeed was given topology={settings.topology!r}")
     if strategy.uses_gossip:
-        _check_gossip_averaging(settings.averaging)
+        from hf_decentral.sync.gossip.averaging import build, rules  # only gossip loads them
+
+        method, named_rules = rules.parse_per_parameter_rules(settings.averaging)
+        if named_rules or build(method).gradient is not None:
+            given = f"DeepSpeed was given averaging={settings.averaging!r}"
+            raise make_zero_refusal("averaging by name, or of gradients", given)
     elif not is_quantized(settings.averaging):
         raise make_zero_refusal(
             "All-Reduce in bf16", f"DeepSpeed was given All-Reduce with averaging={settings.averaging!r}"
-        )
-
-
-def _check_gossip_averaging(averaging: str) -> None:
-    from hf_decentral.sync.gossip.averaging import build, rules  # only gossip loads them
-
-    method, named_rules = rules.parse_per_parameter_rules(averaging)
-    if named_rules or build(method).gradient is not None:
-        raise make_zero_refusal(
-            "averaging by name, or of gradients", f"DeepSpeed was given averaging={averaging!r}"
         )
 
 

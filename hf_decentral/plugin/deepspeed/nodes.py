@@ -6,7 +6,8 @@ A model that was loaded before the groups were chosen is partitioned again.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+import operator
+from collections.abc import Iterable
 from datetime import timedelta
 from functools import cache, wraps
 from types import SimpleNamespace
@@ -16,7 +17,7 @@ import torch
 import torch.distributed as dist
 from accelerate import PartialState
 from packaging.specifiers import SpecifierSet
-from torch import Tensor, nn
+from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 
 from hf_decentral.job.checkpoint.snapshot import LOCAL_RANGE
@@ -35,8 +36,8 @@ from hf_decentral.sync.transport.layout import create_groups_and_get_own
 from hf_decentral.sync.transport.nodes import NodeRanks, find_nodes, get_backend_inside_node
 from hf_decentral.topology.base import Hosts
 from hf_decentral.utils.log import warn_once
+from hf_decentral.utils.method_wrappers import Method
 
-Method = Callable[..., Any]
 _VERSIONS = ">=0.16,<0.21"  # as in pyproject.toml
 
 
@@ -132,11 +133,7 @@ def _patch_deepspeed() -> None:
     deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False
 
 
-def _call(original: Method, *args: Any, **kwargs: Any) -> Any:
-    return original(*args, **kwargs)
-
-
-def _wrap_while_active(owner: object, name: str, wrapper: Method, otherwise: Method = _call) -> None:
+def _wrap_while_active(owner: object, name: str, wrapper: Method, otherwise: Method = operator.call) -> None:
     original = getattr(owner, name)
 
     @wraps(original)
@@ -152,11 +149,6 @@ def _partition_inside_node(groups: NodeGroups, original: Method, *args: Any, **k
     if isinstance(config := kwargs.get("config_dict_or_path"), dict):
         kwargs["config_dict_or_path"] = configs.fit_config_to_node(config)
     original(*args, **kwargs | {"data_parallel_group": groups.inside})
-
-
-def _get_stored_values(tensor: Tensor) -> Tensor:
-    """Return the part of a ZeRO-3 parameter that this process stores, and any other tensor itself."""
-    return getattr(tensor, "ds_tensor", tensor)
 
 
 def _clear_padding(params: list[Any]) -> None:
@@ -231,7 +223,7 @@ def _initialize_inside_node(groups: NodeGroups, original: Method, *args: Any, **
     _clear_padding([tensor for tensor in tensors.values() if hasattr(tensor, "ds_tensor")])
     # Of whole trained parameters, ZeRO itself passes on those of each node's first process.
     sent = {
-        name: _get_stored_values(tensor)
+        name: getattr(tensor, "ds_tensor", tensor)
         for name, tensor in tensors.items()
         if hasattr(tensor, "ds_tensor") or groups.inside.rank() == 0 or not tensor.requires_grad
     }
