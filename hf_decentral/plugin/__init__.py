@@ -2,8 +2,7 @@
 
 The main modules::
 
-    plugin.py          ``DecentralizedPlugin``, with its optimizer factory
-    handler_choice.py  chooses the ``SyncHandler``
+    plugin.py          ``DecentralizedPlugin``, which chooses the ``SyncHandler`` and builds optimizers
     wrapping.py        makes an Accelerator's methods call the handler (gradient_sync.py)
     backend.py         the interface to DDP (ddp_backend.py), FSDP (fsdp/) and ZeRO (deepspeed/)
     lifecycle.py       starts a run: finds its machines, measures their link, compares them (comparison.py)

@@ -37,16 +37,17 @@ from hf_decentral.plugin import launch
 from hf_decentral.plugin.backend import NodeBackend, make_stock_settings
 from hf_decentral.plugin.backend_choice import choose_backend
 from hf_decentral.plugin.gradient_sync import DDPSynchronizerPatches
-from hf_decentral.plugin.handler_choice import make_handler
 from hf_decentral.plugin.lifecycle import RunLifecycle
 from hf_decentral.plugin.loop_mixin import TrainingLoopHelpersMixin
 from hf_decentral.plugin.membership import count_gossiping_workers
 from hf_decentral.plugin.objects import gather_objects
-from hf_decentral.plugin.sync_config import build_sync_config, check_workers_agree
+from hf_decentral.plugin.sync_config import build_sync_config, check_workers_agree, gossips_between_nodes
 from hf_decentral.plugin.wrapping import BackwardAndReportPatches, PrepareAndSavePatches
 from hf_decentral.sync.codecs.gradients.formats import AUTO_FORMAT, PLAIN
 from hf_decentral.sync.gossip.registry import STATE_KEY
+from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
 from hf_decentral.sync.handlers.base import SyncHandler
+from hf_decentral.sync.handlers.config import SyncConfig
 from hf_decentral.sync.replicas.presence import announce_worker
 from hf_decentral.sync.transport import messages
 from hf_decentral.topology.base import Topology
@@ -62,7 +63,6 @@ if TYPE_CHECKING:
     from hf_decentral.plugin.method_switch import MethodSwitch
     from hf_decentral.plugin.report.run_report import RunReport
     from hf_decentral.sync.gossip import Gossip
-    from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
 
 # The attribute in which an Accelerator holds its plugin.
 _PLUGIN = "_hf_decentral_plugin"
@@ -190,16 +190,32 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
     def _make_handler_and_lifecycle(self, accelerator: Accelerator, settings: Settings) -> RunLifecycle:
         """Make the run's handler, and return the lifecycle that holds it and will start the run."""
         config = build_sync_config(self.settings, accelerator.num_processes, self.backend.workers, self.axis)
-        has_topology_object = self._topology_object is not None
         if settings.lighthouse:
             # The import is local, so that runs without fault tolerance do not load its code.
             from hf_decentral.plugin.elastic import make_elastic_lifecycle
 
-            return make_elastic_lifecycle(accelerator, settings, config, has_topology_object)
-        handler = make_handler(
-            self.settings, self._strategy, config, self._get_gossip_options, has_topology_object
-        )
-        return RunLifecycle(handler, settings, accelerator)
+            return make_elastic_lifecycle(accelerator, settings, config, self._topology_object is not None)
+        return RunLifecycle(self._make_handler(config), settings, accelerator)
+
+    def _make_handler(self, config: SyncConfig) -> SyncHandler:
+        """Return the handler of a run that is not fault-tolerant. A gossip handler is imported on demand."""
+        strategy = self._strategy
+        if not strategy.uses_gossip:
+            return AllReduceHandler(config)
+
+        if gossips_between_nodes(self.settings, self._topology_object is not None, config):
+            from hf_decentral.sync.handlers.node import NodeGossipHandler
+
+            return NodeGossipHandler(config, self._get_gossip_options, bool(self.settings.gossip_between))
+
+        if strategy.switch_step is not None:
+            from hf_decentral.sync.handlers.switch import GossipThenAllReduceHandler
+
+            return GossipThenAllReduceHandler(config, self._get_gossip_options, strategy.switch_step)
+
+        from hf_decentral.sync.handlers.gossip import GossipHandler
+
+        return GossipHandler(config, self._get_gossip_options)
 
     def _patch_accelerator(self, accelerator: Accelerator) -> None:
         """Wrap the Accelerator's methods. ``AcceleratorLayer`` decides how the wrappers nest."""
@@ -261,14 +277,14 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
 
         From then on the run is one with ``topology="auto"`` that has chosen ``averaging``.
         """
-        earlier = cast("AllReduceHandler", self._handler)
+        earlier = cast(AllReduceHandler, self._handler)
         models = earlier.models
         earlier.stop_averaging()
 
         sources = dict(self.settings.sources) | {"averaging": "default"}
         self.settings = replace(self.settings, topology=AUTO, averaging=PLAIN, sources=tuple(sources.items()))
         config = replace(earlier.config, averaging=PLAIN)
-        self._handler = make_handler(self.settings, self._strategy, config, self._get_gossip_options, False)
+        self._handler = self._make_handler(config)
         self._handler.continue_from(earlier)
         self.report.record.follow_handler(self._handler)
         self._handler.group_node_processes_into_one_worker(model)
