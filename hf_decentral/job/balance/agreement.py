@@ -82,9 +82,9 @@ class WorkerSpeedAndLabelCounts(NamedTuple):
             numbers[2],
             bool(numbers[3]),
             WorkerTimes(Duration(*numbers[4:6]), Duration(*numbers[6:8]), int(numbers[8])),
-            numbers[9:12],
-            LengthReport(*numbers[12:21]),
-            numbers[21:],
+            numbers[9:11],
+            LengthReport(*numbers[11:20]),
+            numbers[20:],
         )
 
 

@@ -27,12 +27,10 @@ class MicroBatchSplitLimits(NamedTuple):
     """How the micro-batches of a model and loss may be split. In each field, larger is stricter.
 
     Attributes:
-        min_rows: the fewest rows that a forward pass takes.
         lockstep: whether all workers need equally many forward passes, because these communicate.
     """
 
     reduction: LossReduction = LossReduction.SUM
-    min_rows: int = 1
     lockstep: bool = False
 
 
@@ -66,8 +64,8 @@ def list_whole_ranges(micro_batch_sizes: Iterable[int]) -> list[RowRange]:
 
 def take_strictest_split_limits(limits_per_worker: Iterable[Sequence[float]]) -> MicroBatchSplitLimits:
     """Return the rule that is at least as strict as each of ``limits_per_worker``."""
-    reduction, min_rows, lockstep = map(max, zip(*limits_per_worker, strict=True))
-    return MicroBatchSplitLimits(LossReduction(int(reduction)), int(min_rows), bool(lockstep))
+    reduction, lockstep = map(max, zip(*limits_per_worker, strict=True))
+    return MicroBatchSplitLimits(LossReduction(int(reduction)), bool(lockstep))
 
 
 def assign_rows_to_workers(
@@ -101,10 +99,8 @@ def _assign_rows_cached(
         counts = apportion_units(sum(units), len(rates), lambda worker, count: count / rates[worker])
 
     def to_rows(part: RowRange) -> RowRange:
-        batch = part.batch
-        rows = split_limits.min_rows
-        stop = micro_batch_sizes[batch] if part.stop == units[batch] else part.stop * rows
-        return RowRange(batch, part.start * rows, stop)
+        is_last_part = part.stop == units[part.batch]
+        return part._replace(stop=micro_batch_sizes[part.batch]) if is_last_part else part
 
     padding = RowRange(0, 0, micro_batch_sizes[0], is_padding=True)
     ranges = [list(map(to_rows, own)) or [padding] for own in _pack_units(units, counts)]
@@ -117,7 +113,7 @@ def _assign_rows_cached(
 def count_units(micro_batch_sizes: Sequence[int], split_limits: MicroBatchSplitLimits) -> list[int]:
     """Return into how many parts each micro-batch may be cut."""
     is_whole = split_limits.reduction is LossReduction.INDIVISIBLE
-    return [1 if is_whole else max(1, size // split_limits.min_rows) for size in micro_batch_sizes]
+    return [1 if is_whole else max(1, size) for size in micro_batch_sizes]
 
 
 def apportion_units(total: int, workers: int, predict_time: Callable[[int, int], float]) -> list[int]:

@@ -19,15 +19,13 @@ def test_every_row_is_computed_once_in_ranges_that_keep_the_rule():
         workers = draw.sample(range(9), draw.randint(1, 5))
         sizes = [draw.randint(1, 9) for _ in range(draw.randint(1, 12))]
         speeds = {worker: draw.choice([1.0, 1.0, 0.3, 4.0, 50.0]) for worker in workers}
-        rule = MicroBatchSplitLimits(
-            draw.choice(list(LossReduction)), draw.randint(1, 2), draw.random() < 0.5
-        )
+        rule = MicroBatchSplitLimits(draw.choice(list(LossReduction)), draw.random() < 0.5)
         assignment = assign_rows_to_workers(sizes, speeds, rule)
         ranges = [rows for worker in sorted(workers) for rows in assignment[worker] if not rows.is_padding]
         computed = [(rows.batch, row) for rows in ranges for row in range(rows.start, rows.stop)]
         assert sorted(computed) == [(batch, row) for batch, size in enumerate(sizes) for row in range(size)]
         assert all(assignment.values())
-        least = 99 if rule.reduction is LossReduction.INDIVISIBLE else rule.min_rows
+        least = 99 if rule.reduction is LossReduction.INDIVISIBLE else 1
         assert all(rows.size >= min(least, sizes[rows.batch]) for rows in ranges)
         if rule.lockstep:
             assert len(set(map(len, assignment.values()))) == 1
@@ -43,7 +41,6 @@ def test_every_row_is_computed_once_in_ranges_that_keep_the_rule():
         ([8, 8], [7, 9], MicroBatchSplitLimits(), [[7], [8, 1]]),
         ([8] * 4, [10, 10, 6, 6], MicroBatchSplitLimits(), [[8, 2], [8, 2], [6], [6]]),
         ([8, 8], [100, 1], MicroBatchSplitLimits(), [[8, 7], [1]]),
-        ([8, 8], [100, 1], MicroBatchSplitLimits(min_rows=2), [[8, 6], [2]]),
         ([4] * 4, [3, 1], MicroBatchSplitLimits(LossReduction.INDIVISIBLE), [[4, 4, 4], [4]]),
         ([4] * 4, [3, 1], MicroBatchSplitLimits(LossReduction.INDIVISIBLE, lockstep=True), [[4, 4], [4, 4]]),
         ([8] * 4, [4, 2, 1, 1], MicroBatchSplitLimits(), [[8, 8], [8], [4], [4]]),
