@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import copy
 import math
+import pickle
+import random
 import time
 from collections import deque
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, MutableMapping, Sequence
 from functools import partial
-from itertools import chain, count, islice
+from itertools import chain, count, islice, pairwise
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from accelerate.data_loader import (
     BatchSamplerShard,
@@ -19,6 +22,7 @@ from accelerate.data_loader import (
     IterableDatasetShard,
 )
 from torch.utils.data import DataLoader, Dataset, IterableDataset
+from transformers.trainer_utils import seed_worker
 
 from hf_decentral.job.balance.lengths.inputs import count_tokens
 from hf_decentral.job.balance.lengths.plan import SampleGroup
@@ -29,13 +33,6 @@ from hf_decentral.job.balance.order import (
     iterate_in_chunks,
     iterate_sampler_batches_by_worker,
     iterate_stream_batches_by_worker,
-)
-from hf_decentral.job.balance.random_loading import (
-    is_sliceable,
-    iterate_one_ahead,
-    seed_as_first_rank,
-    slice_inputs,
-    snapshot_random_state,
 )
 from hf_decentral.job.balance.shares import RowRange, list_whole_ranges
 from hf_decentral.job.checkpoint.disks import Gather
@@ -71,6 +68,21 @@ def join_rounds(rounds: Iterable[Sequence[Rows]]) -> list[Rows]:
     return [rows for worker_batches in zip(*rounds, strict=True) for rows in worker_batches]
 
 
+def _snapshot_random_state(collator: object) -> tuple[object, ...]:
+    """Return a value that changes with each draw from a global CPU generator, or from the collator's."""
+    collator = getattr(collator, "data_collator", collator)  # the Trainer may have wrapped it
+    generators = torch.default_generator, getattr(collator, "generator", None)
+    states = [g.get_state().numpy().tobytes() for g in generators if isinstance(g, torch.Generator)]
+    return random.getstate(), pickle.dumps(np.random.get_state(legacy=False)), states
+
+
+def _seed_as_first_rank(worker_init_fn: Callable[[int], None] | None) -> Callable[[int], None] | None:
+    """Return the ``worker_init_fn`` of a single process; the Trainer's adds the rank to each seed."""
+    if isinstance(worker_init_fn, partial) and worker_init_fn.func is seed_worker:
+        return partial(worker_init_fn, rank=0) if "rank" in worker_init_fn.keywords else worker_init_fn
+    return worker_init_fn
+
+
 class _RowRangeCollator(Dataset[GlobalBatch]):
     """Loads the requested ranges of a step; a data set, so that DataLoader's processes can do it."""
 
@@ -79,11 +91,11 @@ class _RowRangeCollator(Dataset[GlobalBatch]):
 
     def __getitem__(self, request: tuple[list[Rows], Sequence[RowRange]]) -> GlobalBatch:
         batches, ranges = request
-        before = snapshot_random_state(self._collate)
+        before = _snapshot_random_state(self._collate)
         loaded: dict[Pass, Any] = {}
         for part in ranges:
             loaded |= self._collate_range(batches[part.batch], part)
-        return GlobalBatch(batches, loaded, snapshot_random_state(self._collate) != before)
+        return GlobalBatch(batches, loaded, _snapshot_random_state(self._collate) != before)
 
     def _collate_range(self, rows: Rows, part: RowRange) -> dict[Pass, Any]:
         """Return a range's inputs; and its micro-batch's, if only those have the script's token count."""
@@ -116,9 +128,16 @@ class _RowRangeCollator(Dataset[GlobalBatch]):
         setattr(self._dataset, name, value)
 
 
+def _is_sliceable(inputs: object, samples: int) -> bool:
+    """Return whether collated inputs hold only tensors with one entry for each sample."""
+    return isinstance(inputs, MutableMapping) and all(
+        isinstance(x, torch.Tensor) and x.shape[:1] == (samples,) for x in inputs.values()
+    )
+
+
 def _is_padded_text(inputs: object, rows: int) -> bool:
     """Return whether collated inputs hold tokens, and only tensors with one entry for each row."""
-    return isinstance(inputs, Mapping) and "input_ids" in inputs and is_sliceable(inputs, rows)
+    return isinstance(inputs, Mapping) and "input_ids" in inputs and _is_sliceable(inputs, rows)
 
 
 def _slice_row_ranges(step: GlobalBatch, ranges: Iterable[RowRange]) -> list[RowRange]:
@@ -129,8 +148,10 @@ def _slice_row_ranges(step: GlobalBatch, ranges: Iterable[RowRange]) -> list[Row
         whole = step.loaded[RowRange(part.batch, 0, size)]
         if part.size == size:
             step.loaded[part] = whole
-        elif is_sliceable(whole, size):
-            step.loaded[part] = slice_inputs(whole, part)
+        elif _is_sliceable(whole, size):
+            sliced = copy.copy(whole)  # keeps the kind of mapping
+            sliced.update({name: x[part.start : part.stop] for name, x in whole.items()})
+            step.loaded[part] = sliced
         else:
             missing.append(part)
     return missing
@@ -253,9 +274,10 @@ class GlobalBatchReader:
         source = self._make_loader(
             self._collator, iterate_requests(), *processes, generator=self.loader.generator
         )
-        source.worker_init_fn = seed_as_first_rank(source.worker_init_fn)
+        source.worker_init_fn = _seed_as_first_rank(source.worker_init_fn)
         loaded: dict[Pass, Any] = {}
-        for batch in iterate_one_ahead(source):
+        # Each batch is used once the next is loaded, as in Accelerate. An evaluation draws after both.
+        for batch, _ in pairwise(chain(source, [None])):
             loaded.update(batch.loaded)
             self._is_random |= batch.is_random
             if len(loaded) == len(pending[0]):
