@@ -224,16 +224,14 @@ def _resolve_auto_topology_conflicts(
 
 
 def _resolve_averaging_conflicts(values: dict[str, Any], sources: dict[str, str]) -> None:
-    if SyncStrategy.parse(values["topology"], values["averaging"]).gradient_format is not None:
-        check_all_reduce_averaging(values["averaging"])
-    elif is_gradient_only(values["averaging"]):
-        _switch_to_all_reduce_or_raise(values, sources)
-
-
-def _switch_to_all_reduce_or_raise(values: dict[str, Any], sources: dict[str, str]) -> None:
-    """Switch to All-Reduce, which the chosen ``averaging`` needs; raise if the user asked for gossip."""
+    """Switch to All-Reduce if the chosen ``averaging`` needs that; raise if the user asked for gossip."""
     averaging = values["averaging"]
     topology = values["topology"]
+    if SyncStrategy.parse(topology, averaging).gradient_format is not None:
+        check_all_reduce_averaging(averaging)
+        return
+    if not is_gradient_only(averaging):
+        return
     for setting in ("algorithm", "write_cluster"):
         if values[setting] is not None:
             check_gossip_averaging(averaging, f"with {setting}={values[setting]!r}, which needs gossip")

@@ -165,16 +165,15 @@ def default_to_all_reduce(settings: Settings) -> Settings:
     """Return the settings with ``topology="allreduce"``, unless the user has named a topology."""
     if settings.is_explicitly_set("topology"):
         return settings
+    values = {name: getattr(settings, name) for name in NAMES} | {"topology": ALLREDUCE}
+    sources = dict(settings.sources)
     default = os.environ.get(_DEFAULT_AVERAGING_VARIABLE)
     if default:
-        chosen = ["topology"] if settings.is_explicitly_set("averaging") else ["topology", "averaging"]
-        sources = dict(settings.sources) | dict.fromkeys(chosen, _DEFAULT_AVERAGING_VARIABLE)
-        averaging = settings.averaging if settings.is_explicitly_set("averaging") else default
-        settings = replace(settings, averaging=averaging, sources=tuple(sources.items()))
-    check_all_reduce_averaging(settings.averaging)
-    values = {name: getattr(settings, name) for name in NAMES}
-    sources = dict(settings.sources)
-    values["topology"] = ALLREDUCE
+        sources["topology"] = _DEFAULT_AVERAGING_VARIABLE
+    if default and not settings.is_explicitly_set("averaging"):
+        values["averaging"] = default
+        sources["averaging"] = _DEFAULT_AVERAGING_VARIABLE
+    check_all_reduce_averaging(values["averaging"])
     drop_gossip_settings(values, sources)
     return Settings(**values, sources=tuple(sources.items()))
 
