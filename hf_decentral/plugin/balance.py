@@ -102,7 +102,10 @@ def create_batch_balancer(
     processes = accelerator.num_processes
     hosts = membership.find_worker_hosts(handler, plugin.workers)
     worker = membership.number * processes + accelerator.process_index
-    speeds = _parse_fixed_worker_speeds(settings.balance, hosts)
+    speeds = [0.0] * len(hosts)  # zeros are to be measured
+    if settings.balance not in (SPEED, EQUAL):
+        advice = "correct it, or give balance=speed to have the speeds measured"
+        speeds = assign_speeds_to_workers("balance", parse_speeds("balance", settings.balance), hosts, advice)
     shards = count_processes_of_worker(plugin)
     hosts = [host for host in hosts for _ in range(shards)]  # each process of FSDP2 computes its own rows
     reader = GlobalBatchReader(loader, shards if settings.same_batch else len(hosts), gather)
@@ -195,14 +198,6 @@ def make_same_batch_refusal(reason: CannotBalanceError) -> DecentralizedError:
     """Return the error for a run that was given ``same_batch``, but must keep equal shares."""
     given = f"{SAME_BATCH} was given, but {reason}"
     return make_refusal(SAME_BATCH, "what keeps equal shares, except FSDP2", given)
-
-
-def _parse_fixed_worker_speeds(balance: str, hosts: Sequence[int]) -> list[float]:
-    """Return each worker's speed from the ``balance`` setting, or zeros if they are to be measured."""
-    if balance in (SPEED, EQUAL):
-        return [0.0] * len(hosts)
-    advice = "correct it, or give balance=speed to have the speeds measured"
-    return assign_speeds_to_workers("balance", parse_speeds("balance", balance), hosts, advice)
 
 
 class BalancedLoader:

@@ -58,23 +58,6 @@ class WeightCopyTracker:
         """
         self._known.clear()
 
-    def _find_changed_copies(
-        self, model: nn.Module, prepared: Sequence[nn.Module]
-    ) -> tuple[dict[int, tuple[int, Copy]], set[int]]:
-        """Return the updated copies with their containers' ids, and the ids of containers that are gone."""
-        known = self._known.get(model, {})
-        changed = {}
-        copies = dict(_find_weight_copies(model, prepared)) if known else {}
-        gone = known.keys() - copies.keys()  # the script may build a new list or dictionary in every update
-        for key, copy in copies.items():
-            if (
-                _compute_checksums(copy) != known[key]
-                if key in known
-                else gone and _is_close_to_model_weights(copy)
-            ):
-                changed[copy[0][0].data_ptr()] = key, copy  # two containers may hold the same tensors
-        return changed, gone
-
     def average_copies(
         self, model: nn.Module, prepared: Sequence[nn.Module], transport: Transport, announces: bool
     ) -> None:
@@ -87,7 +70,17 @@ class WeightCopyTracker:
             announces: whether to print what is sent, which on a slow link takes long.
         """
         known = self._known.get(model, {})
-        changed, gone = self._find_changed_copies(model, prepared)
+        copies = dict(_find_weight_copies(model, prepared)) if known else {}
+        gone = known.keys() - copies.keys()  # the script may build a new list or dictionary in every update
+        changed = {}
+        for key, copy in copies.items():
+            if key in known:
+                has_changed = _compute_checksums(copy) != known[key]
+            else:
+                has_changed = bool(gone) and _is_close_to_model_weights(copy)
+            if has_changed:
+                changed[copy[0][0].data_ptr()] = key, copy  # two containers may hold the same tensors
+
         lengths = transport.gather([len(copy) for _, copy in changed.values()])
         # A copy that only some workers update must not be mixed with stale ones, and several copies have no
         # order on which the workers agree.
@@ -128,11 +121,9 @@ def _find_weight_copies(model: nn.Module, prepared_models: Sequence[nn.Module]) 
             tensors = list(item.values() if isinstance(item, dict) else item)
         else:
             continue
-        copy = (
-            _match_tensors_to_model_by_shape(tensors, layouts)
-            if all(map(_is_dense_non_view_tensor, tensors))
-            else []
-        )
+        if not all(map(_is_dense_non_view_tensor, tensors)):
+            continue
+        copy = _match_tensors_to_model_by_shape(tensors, layouts)
         if copy and not any(tensor.data_ptr() in taken for tensor, _ in copy):
             yield id(item), copy
 

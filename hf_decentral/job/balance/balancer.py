@@ -144,7 +144,12 @@ class BatchBalancer:
                     if self._is_interrupted:
                         forget_interrupted_pass(models)
                         break
-                    self._check_backward_ran()
+                    if not self._ran_backward:
+                        raise ParameterError(
+                            "a balanced micro-batch ended without accelerator.backward()",
+                            "that call weights each batch's loss by its share of the step",
+                            "call it for every batch and evaluate with another loader, or give balance=equal",
+                        )
             self._step_seconds = time.monotonic() - self._step_began
             if self._communicates:
                 self._agreement.restrict(EQUAL_PASSES)
@@ -168,14 +173,6 @@ class BatchBalancer:
             for rows in ranges
         )
         self._is_incomplete = self._is_interrupted = self._communicates = False
-
-    def _check_backward_ran(self) -> None:
-        if not self._ran_backward:
-            raise ParameterError(
-                "a balanced micro-batch ended without accelerator.backward()",
-                "that call weights each batch's loss by its share of the step",
-                "call it for every batch and evaluate with another loader, or give balance=equal",
-            )
 
     def _handle_collective(self, batch: WeightedMicroBatch, name: str) -> None:
         """Let a script's collective run if all workers have DDP's passes, and keep to those from now on."""
