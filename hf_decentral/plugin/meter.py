@@ -16,6 +16,7 @@ from hf_decentral.sync.gossip import stopping
 from hf_decentral.sync.gossip.reads.patches import use_local_weights
 from hf_decentral.sync.replicas.machines import get_machine
 from hf_decentral.sync.replicas.parameters import count_ranks_holding_same_shard, get_params, to_local
+from hf_decentral.sync.transport.processes import compute_ring_traffic_factor
 from hf_decentral.sync.transport.stopwatch import read_clock_after_device_sync
 from hf_decentral.utils.log import warn_once
 
@@ -107,8 +108,7 @@ class ThroughputMeter:
         The traffic of this ``plugin.average_parameters()`` call is computed as for a ring All-Reduce.
         """
         size = sum(to_local(p).nbytes for p in model.parameters() if p.requires_grad)
-        workers = self._plugin.workers
-        self._extra_bytes += 2 * (workers - 1) / workers * size
+        self._extra_bytes += compute_ring_traffic_factor(self._plugin.workers) * size
 
     def gather(self, value: Any = None) -> list[Any]:
         """Return ``value`` from every process, and combine their totals in the same message. Collective.

@@ -123,7 +123,7 @@ class PrepareAndSavePatches:
         self._topology_chooser = auto
         self._lifecycle = lifecycle
         self._backend = backend
-        self._prepare_depth = 0  # The depth is above 0 while prepare() calls prepare_model() and the like.
+        self._is_in_prepare = False  # prepare() calls prepare_model() and the like, and may call itself
         self._new_models: list[nn.Module] = []
         self._saves_average = True
         self._arrivals: Arrivals | None = None
@@ -164,11 +164,8 @@ class PrepareAndSavePatches:
         if models:
             self._check_settings_and_start_run(nn.ModuleList(models))
 
-        self._prepare_depth += 1
-        try:
+        with temporarily_set_attributes(self, _is_in_prepare=True):
             result = self._backend.prepare(original, *args, **kwargs)
-        finally:
-            self._prepare_depth -= 1
 
         self._register_new_objects_with_handler()
         if models:
@@ -203,7 +200,7 @@ class PrepareAndSavePatches:
         if evaluation_mode:
             prepared = prepare(model, device_placement=device_placement, evaluation_mode=True)
         else:
-            if not self._prepare_depth:
+            if not self._is_in_prepare:
                 self._check_settings_and_start_run(model)
             prepared = self._backend.prepare_model(prepare, model, device_placement=device_placement)
             self._new_models.append(prepared)
@@ -222,7 +219,7 @@ class PrepareAndSavePatches:
 
     def _register_new_objects_with_handler(self) -> None:
         """Register newly prepared models and optimizers with the synchronization handler. Collective."""
-        if self._prepare_depth:
+        if self._is_in_prepare:
             return
         for prepared in self._accelerator._optimizers:
             if self._register_optimizer_with_handler(prepared.optimizer) and prepared.scaler is not None:
@@ -337,11 +334,9 @@ class PrepareAndSavePatches:
         if not self._backend.has_full_weights and one_model.is_equal:
             self._average_parameters()  # no process can tell by itself whether the script has written shards
         one_model.read()
-        return (
-            clone_state_dict(read_through_overrides())
-            if one_model.is_swapped_in
-            else read_through_overrides()
-        )
+        if one_model.is_swapped_in:
+            return clone_state_dict(read_through_overrides())
+        return read_through_overrides()
 
     @wraps_method(AcceleratorLayer.PLUGIN, "save_model")
     def _save_model(
@@ -354,11 +349,8 @@ class PrepareAndSavePatches:
         **kwargs: Any,
     ) -> Any:
         """Save the model, by default the workers' mean."""
-        self._saves_average = average
-        try:
+        with temporarily_set_attributes(self, _saves_average=average):
             return original(model, save_directory, *args, **kwargs)
-        finally:
-            self._saves_average = True
 
     @wraps_method(AcceleratorLayer.PLUGIN, "end_training")
     def _end_training(self, original: Method) -> None:
