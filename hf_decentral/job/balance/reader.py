@@ -277,7 +277,8 @@ class GlobalBatchReader:
         source.worker_init_fn = _seed_as_first_rank(source.worker_init_fn)
         loaded: dict[Pass, Any] = {}
         # Each batch is used once the next is loaded, as in Accelerate. An evaluation draws after both.
-        for batch, _ in pairwise(chain(source, [None])):
+        padded: Iterable[Any] = chain(source, [None])
+        for batch, _ in pairwise(padded):
             loaded.update(batch.loaded)
             self._is_random |= batch.is_random
             if len(loaded) == len(pending[0]):

@@ -165,7 +165,8 @@ def default_to_all_reduce(settings: Settings) -> Settings:
     """Return the settings with ``topology="allreduce"``, unless the user has named a topology."""
     if settings.is_explicitly_set("topology"):
         return settings
-    values = {name: getattr(settings, name) for name in NAMES} | {"topology": ALLREDUCE}
+    values = {name: getattr(settings, name) for name in NAMES}
+    values["topology"] = ALLREDUCE
     sources = dict(settings.sources)
     default = os.environ.get(_DEFAULT_AVERAGING_VARIABLE)
     if default:
