@@ -64,7 +64,7 @@ if TYPE_CHECKING:
     )
 
 # pyproject.toml reads this. An editable install's metadata would keep the version that was installed.
-__version__ = "0.9.0"
+__version__ = "0.10.0"
 
 __all__ = [
     "AccumAdam",
