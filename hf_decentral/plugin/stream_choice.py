@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from statistics import harmonic_mean
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 import torch
 
@@ -37,7 +37,7 @@ from hf_decentral.sync.replicas.parameters import to_local
 from hf_decentral.sync.transport import Transport
 from hf_decentral.sync.transport.link_test import measure_link_bandwidth, ring_all_reduce_mean_
 from hf_decentral.sync.transport.pinned import has_free_host_memory, read_spare_bytes
-from hf_decentral.sync.transport.processes import gather_from_all_processes, get_comm_device
+from hf_decentral.sync.transport.processes import ProcessTransport, gather_from_all_processes, get_comm_device
 from hf_decentral.sync.transport.stopwatch import read_clock_after_device_sync
 from hf_decentral.sync.transport.tunnel import is_tunnelled
 
@@ -93,7 +93,7 @@ def measure_job(
     job = read_job(state, [each.optimizer for each in trials], hosts)
     local = [to_local(p) for each in trials for p in each.handle.exchanged_slices]
     step = trial.timer.estimate_average_step(state.shares.list_relative_costs())
-    spare = read_spare_bytes(trial.device)
+    spare = read_spare_bytes(trial.device, job.workers * job.gpus_per_worker // job.machines)
     sizes = sum(p.nbytes for p in local), count_model_payload_bytes([p.shape for p in local])
     gathered = gather_from_all_processes(transport, (step.seconds, spare, *sizes))
     steps, spares, model_bytes, payload_bytes = zip(*gathered, strict=True)
@@ -106,7 +106,8 @@ def measure_job(
     )
     if job.machines == 1:  # the run's link test was left out
         device = get_comm_device(trial.device)
-        inside = measure_link_bandwidth(ring_all_reduce_mean_, len(gathered), max(model_bytes), device)
+        with cast(ProcessTransport, transport).translate_errors():
+            inside = measure_link_bandwidth(ring_all_reduce_mean_, len(gathered), max(model_bytes), device)
         job = replace(job, cluster=replace(job.cluster, inside=serialize_rate(inside.bits_per_second)))
     return add_step_time(job, harmonic_mean(steps) if state.shares.is_balanced else max(steps))
 

@@ -209,7 +209,6 @@ def load_model_and_optimizer_states(
     accelerator: Accelerator, gossip_handles: list[Gossip], state: State
 ) -> None:
     """Load the saved weights and optimizer states; weights that ``state`` lacks stay unchanged."""
-
     load_model_states(accelerator, gossip_handles, state)
     for optimizer, values in zip(accelerator._optimizers, state["optimizers"], strict=True):
         optimizer.load_state_dict(place_shards(get_models(accelerator), values))
@@ -217,7 +216,6 @@ def load_model_and_optimizer_states(
 
 def load_model_states(accelerator: Accelerator, gossip_handles: list[Gossip], state: State) -> None:
     """Load only the weights of a worker's saved state."""
-
     for handle in gossip_handles:
         handle.discard_exchange()
     models = get_models(accelerator)

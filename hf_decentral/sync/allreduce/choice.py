@@ -359,7 +359,7 @@ class FormatChooser:
         itemsize = get_residual_itemsize(fmt, self._like.device)
         if itemsize <= self.reducers[0].options.room and not formats.is_quantized(self.timed):
             needed += self._numel * itemsize / self.position.workers_per_host  # not in the peak so far
-        return needed <= read_spare_bytes(self._like.device)
+        return needed <= read_spare_bytes(self._like.device, self.position.workers_per_host)
 
     def _has_memory_for_residuals(self, fmt: TileFormat) -> bool:
         device = self._like.device

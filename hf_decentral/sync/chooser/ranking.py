@@ -67,8 +67,9 @@ def choose_method[Method](costs: Mapping[Method, Cost]) -> Method:
         costs: the most exact method first.
     """
     tie_ratio = 1 + formats.get_allowed_slowdown(formats.AUTO_FORMAT)
-    usable = {method: cost for method, cost in costs.items() if cost.fits_memory and cost.trains_well}
-    by_ratio = dict(sorted((usable or costs).items(), key=lambda item: item[1].step_ratio))
+    fitting = {method: cost for method, cost in costs.items() if cost.fits_memory} or costs
+    usable = {method: cost for method, cost in fitting.items() if cost.trains_well} or fitting
+    by_ratio = dict(sorted(usable.items(), key=lambda item: item[1].step_ratio))
     keeping = {method: cost for method, cost in by_ratio.items() if cost.step_ratio <= SAME_LOSS_RATIO}
     safe = rank_methods(keeping or by_ratio, tie_ratio)[0]
     limit = costs[safe].seconds_to_loss / WORTH_MORE_STEPS

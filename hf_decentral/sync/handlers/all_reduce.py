@@ -588,7 +588,6 @@ class _CommHookState:
     hook: Callable[[Any], torch.futures.Future[Tensor]]
     auto_hook: AutoFormatHook | None = None
     is_plain = False
-    yields_to_script = False
 
     def __init__(self, handler: AllReduceHandler, model: DistributedDataParallel) -> None:
         self.yields_to_script = handler.state.began_under_auto

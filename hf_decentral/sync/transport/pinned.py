@@ -86,20 +86,16 @@ def read_spare_gpu_bytes(device: torch.device, margin: float) -> float:
     return max(0.0, (1 - margin) * within_reach - torch.cuda.max_memory_allocated(device))
 
 
-def read_spare_bytes(device: torch.device) -> float:
+def read_spare_bytes(device: torch.device, host_processes: int) -> float:
     """Return the memory that ``auto`` may add to this process: of its GPU, or of its share of the host."""
     if device.type == "cuda":
         return read_spare_gpu_bytes(device, MEMORY_MARGIN)
-    return (1 - MEMORY_MARGIN) * _read_host_memory_per_process()
+    return (1 - MEMORY_MARGIN) * read_free_host_memory() / host_processes
 
 
 def has_free_host_memory(nbytes: float) -> bool:
     """Return whether this machine, and its container, have so many bytes free for each of its processes."""
-    return nbytes <= _read_host_memory_per_process()
-
-
-def _read_host_memory_per_process() -> float:
-    return read_free_host_memory() / int(os.environ.get("LOCAL_WORLD_SIZE", 1))
+    return int(os.environ.get("LOCAL_WORLD_SIZE", 1)) * nbytes <= read_free_host_memory()
 
 
 def read_free_host_memory() -> int:

@@ -70,6 +70,7 @@ def summarize_variants(raw_results: Mapping[str, Any], rates: Sequence[str]) -> 
         low, middle, high = np.quantile(stats.seconds, (0.25, 0.5, 0.75))
         above_baseline = np.maximum(stats.seconds - baseline.seconds, 0)
         waited = _median(above_baseline if stats.waited is None else stats.waited)
+        extra_memory = None if held_bytes is None else _compute_extra_memory_bytes(raw_results, name)
         case = {
             "variant": name,
             "step_seconds": float(middle),
@@ -81,9 +82,7 @@ def summarize_variants(raw_results: Mapping[str, Any], rates: Sequence[str]) -> 
             "sent_bytes": stats.sent,
             "waited_seconds": waited,
             "hidden_share": max(0.0, 1 - waited / stats.wire_seconds) if stats.wire_seconds else None,
-            "extra_memory_bytes": None
-            if held_bytes is None
-            else _compute_extra_memory_bytes(raw_results, name),
+            "extra_memory_bytes": extra_memory,
             **notes,
         }
         if rival is not None:

@@ -124,7 +124,7 @@ def build_bleu_metric(tokenizer: str) -> Any:
                 f"the tokenizer {tokenizer!r} of BLEU needs the file {str(file)!r}, which does not exist",
                 "nothing is downloaded while a run computes its scores",
                 f"run `sacrebleu` once with `--tokenize {tokenizer}` on a machine with a network, which "
-                "fetches it, or choose tokenize='char'",
+                "fetches it",
             )
     try:
         return BLEU(tokenize=tokenizer)
@@ -132,7 +132,7 @@ def build_bleu_metric(tokenizer: str) -> Any:
         raise SettingsError(
             f"the tokenizer {tokenizer!r} of BLEU cannot be used ({str(error).strip().splitlines()[0]})",
             "ja-mecab needs sacrebleu[ja], and ko-mecab needs sacrebleu[ko]",
-            "install what it needs, or choose tokenize='char', which needs nothing",
+            "install what it needs",
         ) from error
 
 

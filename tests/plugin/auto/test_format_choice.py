@@ -73,6 +73,11 @@ def test_a_method_that_needs_more_steps_must_gain_more(other, expected):
     assert choose_method({"exact": Cost(1.0, 1.0), "other": other}) == expected
 
 
+def test_a_method_that_trains_badly_does_not_win_where_none_fits():
+    costs = {"exact": Cost(1.0, 1.0, fits_memory=False), "drifting": Cost(0.1, 1.3, False, trains_well=False)}
+    assert choose_method(costs) == "exact"
+
+
 @given(st.lists(st.tuples(st.floats(0.01, 100), st.floats(1, 3)), max_size=6), st.floats(0.01, 100))
 def test_no_method_is_much_sooner_than_the_chosen_one_which_is_never_later_than_plain(others, plain):
     costs = dict(enumerate([Cost(plain, 1.0), *(Cost(*other) for other in others)]))

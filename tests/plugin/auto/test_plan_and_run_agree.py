@@ -20,7 +20,7 @@ from hf_decentral.plugin.running_job import add_step_time, read_job
 from hf_decentral.plugin.stream_choice import AutoTopologyChoice
 from hf_decentral.sync.gossip import averaged, decentralize
 from hf_decentral.sync.handlers.state import Machines, RunState
-from hf_decentral.sync.transport import InMemoryTransport
+from hf_decentral.sync.transport import InMemoryTransport, pinned
 from hf_decentral.sync.transport.link_test import LinkBandwidth
 
 SHAPES = guess_transformer_shapes(20e6)
@@ -187,3 +187,10 @@ def test_bf16_gossip_keeps_updates_below_its_resolution():
         optimizer.step()
     with averaged(torch.nn.ParameterList([weights])):
         torch.testing.assert_close(start - weights[0], torch.full((64,), 100 * 2e-5), rtol=0.01, atol=0)
+
+
+def test_spare_memory_is_a_share_of_what_the_container_has_left(monkeypatch, tmp_path):
+    (tmp_path / "memory.max").write_text("5000")
+    (tmp_path / "memory.stat").write_text("anon 1000")
+    monkeypatch.setattr(pinned, "_CGROUP", tmp_path)
+    assert pinned.read_spare_bytes(torch.device("cpu"), host_processes=2) == pytest.approx(0.9 * 2000)

@@ -110,6 +110,7 @@ def resolve_checkpoint(
     folder = named_folder or _require_latest_checkpoint(plugin, output)
     skipped.check_format_versions([folder], gather)
     plugin.follow_checkpoint(folder, model)
+    gather = plugin.handler.gather  # the checkpoint's method may have brought another handler
     copies.share_checkpoint(plugin, folder, compares)
     best = gather(read_state_entry(folder, "best_model_checkpoint"))[0]  # the end of training loads it
     if isinstance(best, str) and Path(best).name.startswith(TRAINER_PREFIX):
