@@ -34,9 +34,7 @@ def verified(rank):
     send, exchange = Link.send, Channel.start_all_to_all
     # Only a channel passes the last argument; gossip sends on the link itself.
     Link.send = lambda link, tensor, *args: send(link, tensor if args[2:] else damaged(tensor), *args)
-    Channel.start_all_to_all = lambda channel, out, tensor, recurs=False: exchange(
-        channel, out, tensor if recurs else damaged(tensor), recurs
-    )
+    Channel.start_all_to_all = lambda channel, out, tensor: exchange(channel, out, damaged(tensor))
     reduce = dist.all_reduce
     dist.all_reduce = lambda tensor, **options: reduce(
         tensor.copy_(damaged(tensor)) if options else tensor, **options
