@@ -1,4 +1,4 @@
-"""LLaMA-Factory, Axolotl and ms-swift gossip under their own launchers, and end as their stock runs do."""
+"""LLaMA-Factory, Axolotl and ms-swift end as their stock runs do, under gossip and under ``auto``."""
 
 import json
 import os
@@ -43,9 +43,10 @@ def run_once(root, name, mode, **changed):
     variables |= {"DECENTRAL_ACCUM": "1", "DECENTRAL_HORIZON": "steps"}  # AccumAdam then takes Adam's steps
     if job.streams:
         variables["DECENTRAL_AVERAGING"] = "stream"
+    variables = {"stock": {}, "auto": {"DECENTRAL_METHOD": "auto"}}.get(mode, variables)
     if not (folder / "finished").exists():
         shutil.rmtree(folder, ignore_errors=True)
-        run_job(job, root / "inputs", folder, {} if mode == "stock" else variables, **changed)
+        run_job(job, root / "inputs", folder, variables, is_link_slow=mode == "auto", **changed)
         (folder / "finished").touch()
     return folder
 
@@ -101,6 +102,21 @@ def test_gossip_follows_the_stock_run(root, name):
     # A stream sends one bit for each parameter, and auto may choose it.
     is_streamed = JOBS[name].streams or "stream(" in output
     assert error < (0.25 if is_streamed else 0.02)
+    assert read_logged(ours, "loss") == pytest.approx(read_logged(stock, "loss"), abs=0.01)
+
+
+@pytest.mark.parametrize("name", JOBS)
+def test_auto_follows_the_stock_run_on_a_slow_link(root, name):
+    stock, ours = run_once(root, name, "stock"), run_once(root, name, "auto")
+    output = (ours / "node0.log").read_text()
+    # The format depends on this machine's speed.
+    expected = (
+        "Running the stock job, because of FSDP1" if JOBS[name].library == "fsdp1" else "-bit gradients"
+    )
+    assert output.count("hf-decentral: 2 machines") == 1 and expected in output
+    error = compute_error(root, ours, stock)
+    print(f"{name}: the update is {error:.1e} off")
+    assert error < 0.05
     assert read_logged(ours, "loss") == pytest.approx(read_logged(stock, "loss"), abs=0.01)
 
 

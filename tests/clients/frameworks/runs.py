@@ -15,8 +15,10 @@ NO_REPORTS = ("AXOLOTL_DO_NOT_TRACK", "DO_NOT_TRACK", "HF_HUB_DISABLE_TELEMETRY"
 LAUNCHERS = {"torchrun": "torch.distributed.run", "accelerate": "accelerate.commands.accelerate_cli"}
 # Its processes end with the first node that fails.
 ISOLATED = "unshare --user --map-root-user --net --uts --pid --mount-proc --kill-child bash -ec"
+SLOW_LOOPBACK = "ip link set lo mtu 1500; tc qdisc add dev lo root tbf rate 10mbit burst 4kb latency 1s"
 TWO_NODES = """
 ip link set lo up
+{shaping}
 hostname localhost
 trap "exit 1" USR1
 for NODE in 0 1; do
@@ -50,7 +52,7 @@ def draw_word():
     return random.choice("abcdefghijklmnopqrstuvwxyz") * 8
 
 
-def run_job(job, inputs, folder, variables, **changed):
+def run_job(job, inputs, folder, variables, is_link_slow=False, **changed):
     programs = BUILD / job.framework / "bin"
     assert programs.exists(), "`make frameworks` installs the frameworks"
     (folder / "bin").mkdir(parents=True)
@@ -70,7 +72,8 @@ def run_job(job, inputs, folder, variables, **changed):
         "ACCELERATE_TORCH_DEVICE": "cpu",
         "JOB_LIBRARY": job.library,
     }
-    script = TWO_NODES.format(command=write_config(job, inputs, folder, **changed))
+    command = write_config(job, inputs, folder, **changed)
+    script = TWO_NODES.format(command=command, shaping=SLOW_LOOPBACK if is_link_slow else "")
     ended = subprocess.run([*ISOLATED.split(), script], cwd=folder, env=environment | variables, timeout=500)
     assert not ended.returncode, "\n".join(log.read_text()[-8000:] for log in folder.glob("node*.log"))
     return folder
