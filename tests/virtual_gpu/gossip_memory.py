@@ -45,6 +45,7 @@ def train(averaging, dtype=torch.float32, saved=None):
     return copies, saved, end
 
 
+@patch("hf_decentral.sync.gossip.decisions._SAMPLED_ELEMENTS", 1 << 7)
 @patch("hf_decentral.sync.transport.pinned._PAGE", 1 << 12)
 def compare_with_resident_state(*case):
     """Return the copies with and without offloading."""

@@ -53,7 +53,7 @@ def watch_gossip():
 
 
 @contextmanager
-def watch_residuals(are_offloaded):
+def watch_residuals():
     """Yield the same for ``split``, and check that its residuals cross the bus on side streams."""
     streams = []
 
@@ -79,7 +79,7 @@ def watch_residuals(are_offloaded):
     ):
         yield lambda: len(submits.call_args.args[0]._pending) if submits.called else 0
     steady = streams[len(streams) // 2 :]  # planning reads them on the default stream
-    assert bool(steady) == are_offloaded and all(steady), streams
+    assert steady and all(steady), streams
 
 
 def list_nccl_groups():
@@ -92,8 +92,7 @@ def check_overlap(library, method):
     """Check that from step 2 on, each pass has a message in flight, and nothing waits for the device."""
     in_flight = []
     earlier_groups = list_nccl_groups()
-    are_offloaded = library != "ddp"  # whose freed buckets make room for the residuals
-    watch, width = (watch_residuals(are_offloaded), 128) if method == "split" else (watch_gossip(), 32)
+    watch, width = (watch_residuals(), 128) if method == "split" else (watch_gossip(), 32)
     with watch as count_messages, open_trainer(library, method, width) as (trainer, log):
 
         def watch_backward(module, inputs, output):
@@ -120,7 +119,7 @@ def check_overlap(library, method):
     assert not [key for step in log.events[1:] for key in step if "checksums.py" in key], (library, method)
     # The residuals or the shared model move to the GPU in step 3, and stay there.
     if method == "split":
-        assert [any("pinned" in key for key in step) for step in log.events] == [are_offloaded] * 3 + [False]
+        assert [any("pinned" in key for key in step) for step in log.events] == [True, True, True, False]
     elif method == "stream":
         assert [any("gpu_cache" in key for key in step) for step in log.events] == [False, False, True, False]
 
