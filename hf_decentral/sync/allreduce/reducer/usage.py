@@ -11,6 +11,7 @@ from weakref import WeakKeyDictionary
 import numpy as np
 import torch
 import torch.distributed as dist
+from torch import Tensor
 
 from hf_decentral.sync.transport.groups import get_backend_string_with_gloo
 from hf_decentral.sync.transport.layout import create_group
@@ -52,21 +53,17 @@ class UsageExchange:
         """
         message = step.to_bytes(_STEP_BYTES, "little") + np.packbits(flags).tobytes()
         local = torch.frombuffer(bytearray(message), dtype=torch.uint8)
-        channel = self._channel
-        if channel is not None:
-            received = {peer: torch.empty_like(local) for peer in channel.link.peers}
-            transfer = channel.start(received.items(), product(received, [local]), recurs=True)
+        if self._channel is None:
+            return lambda: _combine_usage_messages(self._gather(local), len(flags))
+        link = self._channel.link
+        received = {peer: torch.empty_like(local) for peer in link.peers}
+        transfer = self._channel.start(received.items(), product(received, [local]), recurs=True)
 
         def wait() -> tuple[list[int], list[bool]]:
-            if channel is None:
-                messages = self._gather(local)
-            else:
-                transfer.wait(timeout or self._timeout)
-                messages = [received.get(rank, local) for rank in range(channel.link.size)]
-            rows = np.stack([message.numpy() for message in messages])
-            steps = [int.from_bytes(row[:_STEP_BYTES].tobytes(), "little") for row in rows]
-            any_flags = np.unpackbits(np.bitwise_or.reduce(rows[:, _STEP_BYTES:]), count=len(flags))
-            return steps, list(any_flags.astype(bool).tolist())
+            transfer.wait(timeout or self._timeout)
+            return _combine_usage_messages(
+                [received.get(rank, local) for rank in range(link.size)], len(flags)
+            )
 
         return wait
 
@@ -86,3 +83,10 @@ def _open_gloo_beside(group: dist.ProcessGroup) -> Any:
         can_connect = get_backend_string_with_gloo() is not None
         _gloo_groups[group] = create_group(backend="gloo", timeout=timeout) if can_connect else None
     return _gloo_groups[group] and find_gloo_backend(_gloo_groups[group])
+
+
+def _combine_usage_messages(messages: Sequence[Tensor], length: int) -> tuple[list[int], list[bool]]:
+    rows = np.stack([message.numpy() for message in messages])
+    steps = [int.from_bytes(row[:_STEP_BYTES].tobytes(), "little") for row in rows]
+    flags = np.unpackbits(np.bitwise_or.reduce(rows[:, _STEP_BYTES:]), count=length)
+    return steps, list(flags.astype(bool).tolist())
