@@ -267,7 +267,7 @@ def test_choose_is_the_best_decentralized_row_and_pure():
         assert row.speedup_over_allreduce == choice.speedup_over_allreduce
         others = [r for r in result.values() if r.topology not in ("allreduce", "auto")]
         others = [r for r in others if not r.mark and not r.is_streamed]
-        assert row.loss_adjusted_step_seconds <= 1.05 * min(r.loss_adjusted_step_seconds for r in others)
+        assert row.loss_adjusted_step_seconds <= TIE_RATIO * min(r.loss_adjusted_step_seconds for r in others)
         assert f"{1000 * row.step_seconds:,.4g} ms" in choice.why
         saved = result["allreduce", "plain"].step_seconds
         assert f"{1000 * saved:,.4g} ms" in choice.why
