@@ -43,6 +43,10 @@ class Choice(NamedTuple):
             over only because of ``gossip_doubt``.
         gossip_doubt: why gossip may not suit the script, as a clause.
         needs_known_loop: whether the choice holds only while ``auto`` knows the script's whole loop.
+        topology: ``"allreduce"``, or the topology on which the workers gossip.
+        is_stock_timed: whether the stock job's step was timed. If not, ``stock_seconds`` is the time in which
+            the link carries its bytes, and so a lower bound; or 0.
+        is_final: False while other methods are being tried, and this one is only the best so far.
     """
 
     averaging: str
@@ -55,6 +59,9 @@ class Choice(NamedTuple):
     gossip_gain: float = 0.0
     gossip_doubt: str = ""
     needs_known_loop: bool = False
+    topology: str = "allreduce"
+    is_stock_timed: bool = False
+    is_final: bool = True
 
 
 def choose_method[Method](costs: Mapping[Method, Cost]) -> Method:
