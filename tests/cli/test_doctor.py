@@ -20,6 +20,7 @@ from hf_decentral.errors import SettingsError
 from hf_decentral.optimizers import accum_kernel
 from hf_decentral.tools.bench import doctor, update_check
 from hf_decentral.tools.bench.doctor import CheckResult
+from hf_decentral.utils import kernel_check
 from tests.processes import run
 from tests.scripts.launches import write_cpu_config
 from tests.warm import PYTHON
@@ -264,3 +265,18 @@ def test_accumadam_is_timed_and_compiled_on_a_cpu_only_if_asked(monkeypatch: pyt
     accum_kernel.failures.clear()
     check = only(doctor.check_accumadam({}))
     assert check.status == "ok" and "unfused" in check.found and "--compile" in check.found
+
+
+def test_a_gpu_machine_without_a_compiler_or_headers_gets_the_cure(monkeypatch, tmp_path):
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(kernel_check, "has_triton", lambda _: True)
+    monkeypatch.setattr(doctor.sysconfig, "get_path", lambda _: tmp_path)
+    environment = {"PATH": str(tmp_path)}
+    check = only(doctor.check_kernels(environment))
+    assert check[1:3] == ("warn", "Triton lacks gcc or clang, and Python.h") and "python3-dev" in check.fix
+    (tmp_path / "clang").touch(0o755)
+    (tmp_path / "Python.h").touch()
+    assert only(doctor.check_kernels(environment)).status == "ok"
+    assert only(doctor.check_kernels(environment | {"CC": "icc"})).found == "Triton lacks icc"
+    monkeypatch.setenv("HF_DECENTRAL_KERNELS", "0")
+    assert only(doctor.check_kernels({}))[1:3] == ("ok", "turned off by HF_DECENTRAL_KERNELS")

@@ -17,6 +17,10 @@ PUBLIC = {
         "scripts."
     ),
     "HF_DECENTRAL_KEEP_NCCL": "`1` keeps NCCL between machines with a round trip of 3 ms or more.",
+    "HF_DECENTRAL_KERNELS": (
+        "`0` turns off all of the package's compiled kernels, those of Triton and of `torch.compile`. Plain "
+        "torch then computes their results, more slowly."
+    ),
     "HF_DECENTRAL_MNIST": (
         "The path of the simulator's MNIST data: an `.npz` file with the arrays `x_train`, `y_train`, "
         "`x_test` and `y_test`."

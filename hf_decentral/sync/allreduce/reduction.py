@@ -43,6 +43,7 @@ from hf_decentral.sync.codecs.gradients.split import SplitFormat
 from hf_decentral.sync.codecs.gradients.tile_table import Tiles, TileTable
 from hf_decentral.sync.codecs.gradients.tiles import GradientChunk, Shapes, TileFormat, TileQuantizer
 from hf_decentral.sync.transport.collectives import Steps, WorkerPosition
+from hf_decentral.utils.kernel_check import are_kernels_enabled
 from hf_decentral.utils.log import print_notice_once
 
 _DEFAULT_OPTIONS = ChunkOptions()
@@ -152,13 +153,15 @@ class QuantizedReducer:
 
     def compile_quantizers(self) -> bool:
         """Compile the quantizers with torch.compile; return False if any stays eager because no compiler
-        works.
+        works, or kernels are turned off.
         """
+        if not are_kernels_enabled():
+            return False
         fused = True
         for chunk, quantizer in self._quantizers.items():
             hosts, shard = self._residuals[chunk].shape[:2]
             if isinstance(quantizer, CompilableQuantizer):
-                if os.environ.get("LOCAL_RANK", "0") == "0":
+                if self.checksum.is_cpu and os.environ.get("LOCAL_RANK", "0") == "0":  # a GPU's check says so
                     print_notice_once("Compiling the quantizer, which can take a minute the first time.")
                 counts = (hosts * shard,) if self._one_hop else ((hosts - 1) * shard, shard)
                 fused &= _compile_quantizer(

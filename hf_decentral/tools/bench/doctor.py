@@ -7,6 +7,7 @@ import platform
 import shutil
 import socket
 import sys
+import sysconfig
 import time
 from collections.abc import Callable, Iterator, Mapping
 from importlib import metadata
@@ -87,6 +88,40 @@ def check_torch_build(environment: Mapping[str, str]) -> Iterator[CheckResult]:
     needed = {"gloo", "nccl"} if device is not None and device.type == "cuda" else {"gloo"}
     fix = "install a torch build with gloo, and with nccl for NVIDIA GPUs"
     yield _make_check_result("backends", ", ".join(backends) or "none", "" if needed <= {*backends} else fix)
+
+
+def check_kernels(environment: Mapping[str, str]) -> Iterator[CheckResult]:
+    """Check that a machine with a GPU has what Triton needs to compile kernels."""
+    import torch
+
+    from hf_decentral.utils.kernel_check import (
+        INSTALL_COMPILER,
+        KERNELS_VARIABLE,
+        are_kernels_enabled,
+        has_triton,
+    )
+
+    if not are_kernels_enabled():
+        yield _make_check_result("kernels", f"turned off by {KERNELS_VARIABLE}")
+        return
+    if not torch.cuda.is_available():
+        return
+    if not has_triton(torch.device("cuda")):
+        fix = "install the Triton that your torch requires; GPUs quantize more slowly without it"
+        yield _make_check_result("kernels", "Triton is not installed", fix, "warn")
+        return
+    missing = []
+    compilers = [environment["CC"]] if "CC" in environment else ["gcc", "clang"]  # where Triton looks
+    if not any(shutil.which(name, path=environment.get("PATH")) for name in compilers):
+        missing.append(" or ".join(compilers))
+    if not Path(sysconfig.get_path("include"), "Python.h").is_file():
+        missing.append("Python.h")
+    if missing:
+        yield _make_check_result(
+            "kernels", f"Triton lacks {', and '.join(missing)}", INSTALL_COMPILER, "warn"
+        )
+    else:
+        yield _make_check_result("kernels", "Triton, a C compiler and Python's headers are installed")
 
 
 def check_dependencies_installed(environment: Mapping[str, str]) -> Iterator[CheckResult]:
@@ -322,6 +357,7 @@ def _run_accuracy_check_workers(
 def check_accumadam(environment: Mapping[str, str], compile_kernels: bool = False) -> Iterator[CheckResult]:
     """Check AccumAdam's compiled kernel, which on a CPU needs ``compile_kernels``, and time its update."""
     from hf_decentral.tools.bench.update_check import time_updates
+    from hf_decentral.utils.kernel_check import are_kernels_enabled
 
     if environment.get("RANK", "0") != "0":
         return
@@ -330,13 +366,15 @@ def check_accumadam(environment: Mapping[str, str], compile_kernels: bool = Fals
         fix = "install a C++ compiler, and Triton for GPUs; AccumAdam trains more slowly without them"
         yield _make_check_result("AccumAdam", f"{times.describe()}; not fused: {times.failure}", fix, "warn")
     else:
-        hint = "; --compile also checks the fused kernel" if times.fused is None else ""
+        could_compile = times.fused is None and are_kernels_enabled()
+        hint = "; --compile also checks the fused kernel" if could_compile else ""
         yield _make_check_result("AccumAdam", times.describe() + hint)
 
 
 _COMPILING_CHECKS = (check_collectives_are_accurate, check_accumadam)  # they take ``compile_kernels``
 CHECKS: tuple[Callable[..., Iterator[CheckResult]], ...] = (
     check_torch_build,
+    check_kernels,
     check_dependencies_installed,
     check_distributed_env,
     check_loopback,

@@ -62,7 +62,13 @@ def choose_gpu(worker: int) -> str:
 
 def make_node_environment(node: int) -> dict[str, str]:
     """Return the environment of a node that has one GPU."""
-    kept = {name: value for name, value in os.environ.items() if not name.startswith(_USER_SETTINGS)}
+    from hf_decentral.utils.kernel_check import KERNELS_VARIABLE
+
+    kept = {
+        name: value
+        for name, value in os.environ.items()
+        if name == KERNELS_VARIABLE or not name.startswith(_USER_SETTINGS)
+    }
     return {
         "OMP_NUM_THREADS": "1",
         "NCCL_DEBUG": "WARN",

@@ -13,6 +13,7 @@ from hf_decentral.optimizers import accum_kernel
 from hf_decentral.optimizers.accum_adam import AccumAdamW
 from hf_decentral.sync.replicas.deferred import DeferredAverage
 from hf_decentral.sync.transport.stopwatch import read_clock_after_device_sync
+from hf_decentral.utils.kernel_check import are_kernels_enabled
 
 _TENSORS = 8
 _ELEMENTS = {"cpu": 1 << 19, "cuda": 1 << 22}  # of each tensor
@@ -50,7 +51,7 @@ def time_updates(compile_on_cpu: bool, shapes: Sequence[Sequence[int]] = ()) -> 
     for parameter in params:
         parameter.grad = torch.randn_like(parameter)
     steps = {"adamw": torch.optim.AdamW(params, fused=True).step, "unfused": _make_gossip_step(params, False)}
-    if compile_on_cpu or device.type == "cuda":
+    if (compile_on_cpu or device.type == "cuda") and are_kernels_enabled():
         steps["fused"] = _make_gossip_step(params, True)
         steps["alone"] = AccumAdamW(params, accum=_WINDOW, fused=True).step
     seconds: dict[str, list[float]] = {name: [] for name in steps}

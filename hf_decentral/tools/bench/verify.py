@@ -26,6 +26,7 @@ from hf_decentral.sync.replicas.parameters import to_local
 from hf_decentral.sync.transport.background import run_on_side_stream
 from hf_decentral.tools.bench.models import WorkerContext, init_worker_context
 from hf_decentral.tools.bench.settings import WorkloadSettings
+from hf_decentral.utils.kernel_check import are_kernels_enabled
 from hf_decentral.utils.log import logger
 
 _WIDTH = 256
@@ -226,9 +227,10 @@ def main() -> None:
     world = init_worker_context(WorkloadSettings())
     cautions = {row.caution for row in FORMATS.values()}  # they are about training, not about this check
     logger.addFilter(lambda record: record.msg not in cautions)
-    compiles = asked or world.device.type == "cuda"
+    compiles = (asked or world.device.type == "cuda") and are_kernels_enabled()
     passed, report = run_accuracy_checks(world, CASES | COMPILED if compiles else CASES)
-    report += "" if compiles else "; --compile also checks the compiled quantizer"
+    if not compiles and are_kernels_enabled():
+        report += "; --compile also checks the compiled quantizer"
     dist.destroy_process_group()
     if not passed:
         sys.exit(report)
