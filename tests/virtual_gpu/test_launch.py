@@ -319,6 +319,11 @@ def test_between_distant_machines_no_method_queues_its_messages_in_nccl(python, 
     assert MARK not in capfd.readouterr().err
 
 
+def test_gloo_sends_only_between_distant_machines_and_only_many_chunks_in_flight(python, tmp_path):
+    ended = run_on_gpus(4, python, "waiting_nccl.py", tmp_path, "choose_routes")
+    assert not ended.returncode and MARK not in ended.stderr, ended.stderr
+
+
 def test_doctor_reports_on_one_shared_gpu_despite_an_error_and_a_hang(python, tmp_path):
     file = tmp_path / "report.json"
     ended = subprocess.run(

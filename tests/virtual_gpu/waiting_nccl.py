@@ -2,18 +2,26 @@
 
 import os
 import sys
+import threading
 import time
+from datetime import timedelta
 from pathlib import Path
 from unittest.mock import patch
 
 import torch
 import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
 from transformers import TrainerCallback
 
 from hf_decentral import decentralize, gossip
 from hf_decentral.job.checkpoint.rescue import RescueFolder
 from hf_decentral.sync.gossip import stopping
+from hf_decentral.sync.transport import routes
+from hf_decentral.sync.transport.collectives import CollectiveKind, CollectivePipeline, CollectiveRequest
+from hf_decentral.sync.transport.groups import TransportGroups, create_ring_group
+from hf_decentral.sync.transport.layout import ShardLayout
 from hf_decentral.sync.transport.link_test import ring_all_reduce_mean_
+from hf_decentral.sync.transport.processes import get_backend
 from hf_decentral.utils.launched import FOLDER_VARIABLE
 from tests.virtual_gpu import events
 from tests.virtual_gpu.libraries import connect, open_trainer
@@ -55,10 +63,55 @@ def rescue():
 
 def send_far():
     """NCCL runs its calls one after the other, so each would cost a round trip."""
-    for method in ("stock", "int4", "split", "plain", "stream"):
-        with open_trainer("ddp", method, width=128, depth=4, logging_steps=100) as (trainer, log):
-            trainer.train()
-        assert events.count(log.events[-1], "nccl") <= 1, (method, log.events[-1])  # the Trainer's own
+    with patch.object(routes, "_WORTHWHILE_SECONDS", 0.001):  # this model has only two chunks
+        for method in ("stock", "int4", "split", "plain", "stream"):
+            with open_trainer("ddp", method, width=128, depth=4, logging_steps=100) as (trainer, log):
+                trainer.train()
+            assert events.count(log.events[-1], "nccl") <= 1, (method, log.events[-1])  # the Trainer's own
+
+
+def choose_routes():
+    """Two machines of two GPUs, with a round trip of 20 ms. Gloo repays from 11 chunks in flight on."""
+    os.environ["GROUP_RANK"] = str(RANK // 2)
+    with patch.object(routes, "_measure_round_trip", return_value=0.02):
+        pipeline = CollectivePipeline.open(ShardLayout.from_mesh(None), (0, 0, 1, 1), None)
+    all_to_all = dist.all_to_all_single
+
+    def count_nccl_calls(chunks):
+        tensors = torch.full((chunks, 1024), float(RANK), device="cuda")
+        nccl_threads = []
+
+        def record(received, sent, group, **options):
+            if sent.is_cuda:
+                assert get_backend(sent.device, group) == "nccl"
+                nccl_threads.append(threading.current_thread())
+            else:
+                assert sent.nbytes == 2  # only a barrier takes gloo inside a machine
+            return all_to_all(received, sent, group=group, **options)
+
+        with patch.object(dist, "all_to_all_single", record):
+            for tensor in tensors:
+                pipeline.submit(add_up(tensor), tensor, nbytes=1 << 30)
+            pipeline.wait()
+        assert (tensors == 6).all() and set(nccl_threads) == {threading.current_thread()}
+        return len(nccl_threads) / chunks
+
+    def add_up(tensor):
+        part = (yield CollectiveRequest(CollectiveKind.SCATTER_INSIDE, tensor)).view(2, -1).sum(0)
+        part = (yield CollectiveRequest(CollectiveKind.GATHER, part)).view(2, -1).sum(0)
+        tensor.copy_((yield CollectiveRequest(CollectiveKind.GATHER_INSIDE, part)))
+
+    # Each wait follows the one before. FSDP2 waits for each module, and DDP for a step's chunks.
+    assert [count_nccl_calls(chunks) for chunks in (1, 1, 10, 11, 11, 11)] == [2, 3, 3, 3, 2, 2]
+
+    model = DistributedDataParallel(torch.nn.Linear(2, 2, device="cuda"))
+    gpu = torch.device("cuda")
+    assert get_backend(gpu, create_ring_group(model, 60)) == "nccl"
+    timeout = timedelta(seconds=60)
+    by_gpu = TransportGroups.open(ShardLayout.from_mesh(None), timeout)
+    by_machine = TransportGroups.open(ShardLayout.from_nodes([(0, 1), (2, 3)]), timeout)
+    assert get_backend(gpu, by_gpu.rounds) == "nccl"
+    assert get_backend(gpu, by_machine.rounds) == routes.STAGED_BACKEND
 
 
 def start():

@@ -5,10 +5,14 @@ although many are in flight. The code between two exchanges is a stage, and each
 for CPU tensors, a stream for CUDA tensors. While one chunk is in flight, the next is encoded and the one
 before is decoded. CUDA tensors in staged groups need threads too, since waiting for them blocks. A worker
 that trains on a single CPU core may run the first stage in the calling thread.
+
+Only the calling thread calls NCCL, since threads would launch its kernels in different orders on different
+GPUs, and could hang. So after a staged hop, it runs the last hop inside a host when it waits for that chunk.
 """
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable, Generator, Mapping
 from contextlib import suppress
@@ -36,7 +40,7 @@ from hf_decentral.sync.transport.link.channel import Channel
 from hf_decentral.sync.transport.link.core import Link
 from hf_decentral.sync.transport.link.tags import get_first_channel_tag
 from hf_decentral.sync.transport.lost import WorkerStatusStore
-from hf_decentral.sync.transport.routes import get_staged_backend
+from hf_decentral.sync.transport.routes import count_messages_that_repay_gloo
 from hf_decentral.sync.transport.stopwatch import wait_wrappers
 from hf_decentral.topology.base import Hosts, group_by_host
 from hf_decentral.utils.launched import read_launch_info
@@ -44,6 +48,7 @@ from hf_decentral.utils.launched import read_launch_info
 # Eight round trips of 50 ms at 1 Gbit/s, and all of an adapter with 12 M parameters in float32.
 _MAX_BYTES_IN_FLIGHT = 48 << 20
 _MIN_CHUNKS_IN_FLIGHT = 3  # however large: one on each hop between hosts, and one that is being encoded
+_LAST_HOP_LANE = 2  # the stream for NCCL's hop after a staged one; the threads use lane 1
 _serial = count()
 
 
@@ -131,7 +136,8 @@ class CollectivePipeline:
         self._waiter = waiter
         self._peers = peers
         self._channels = channels
-        self._staged = not groups or bool(get_staged_backend())
+        self._staged = not groups  # whether gloo sends the next chunks' CUDA tensors between hosts
+        self._fewest_staged = math.inf if groups else 0  # chunks in flight, from which it does so
         self.partners = peers
         # Each member's place and their number, by hop.
         self._places = {hop: (group.rank(), group.size()) for hop, group in groups.items()}
@@ -156,14 +162,24 @@ class CollectivePipeline:
         machines = group_by_host(workers, hosts)
         if len(set(map(len, machines))) > 1:
             machines = group_by_host(workers, None)
-        staged = choose_staged_backend()  # for all hops that a thread starts, which must not call NCCL
-        connect = partial(layout.new_group, list(zip(*machines, strict=True)), timeout, staged)
+        across_hosts = list(zip(*machines, strict=True))
+        staged = choose_staged_backend()
+        fewest_staged = count_messages_that_repay_gloo(
+            [shard[worker] for worker in members] for members in across_hosts for shard in layout.ranks
+        )
+        if fewest_staged == math.inf:
+            backend = None
+        elif fewest_staged == 0:
+            backend = staged
+        else:
+            backend = "cpu:gloo,cuda:nccl"  # wait() chooses between them
+        connect = partial(layout.new_group, across_hosts, timeout, backend)
         groups = {CollectiveKind.GATHER: connect()}
         # Two hosts only gather, and each group takes about seven round trips to connect.
         groups[CollectiveKind.SCATTER] = groups[CollectiveKind.GATHER] if len(machines) == 2 else connect()
         if len(machines) < workers:
             groups[CollectiveKind.SCATTER_INSIDE] = layout.new_group(machines, timeout)
-            groups[CollectiveKind.GATHER_INSIDE] = layout.new_group(machines, timeout, staged)
+            groups[CollectiveKind.GATHER_INSIDE] = layout.new_group(machines, timeout, backend)
         if len(layout.ranks) > 1:
             groups[CollectiveKind.GATHER_SHARDS] = create_groups_and_get_own(layout.ranks_by_worker, timeout)
         notes = WorkerStatusStore(me, f"gradients{next(_serial)}.{layout.shard}")
@@ -177,7 +193,9 @@ class CollectivePipeline:
         # Only over a channel: in the calling thread, a group's collective would pass for the script's.
         encodes_in_caller = has_one_core() and bool(channels) and len(machines) == workers
         pipeline = cls(groups, waiter, peers, channels, encodes_in_caller)
-        across = next(group for group in zip(*machines, strict=True) if me in group)
+        pipeline._staged = backend is not None
+        pipeline._fewest_staged = fewest_staged
+        across = next(group for group in across_hosts if me in group)
         pipeline.partners = tuple(worker for worker in across if worker != me)
         return pipeline
 
@@ -211,9 +229,10 @@ class CollectivePipeline:
         """
         self._make_room(nbytes)
         previous: Callable[..., _PendingCollective | None] | None = None
+        last_hop: list[CollectiveRequest] = []  # if the threads leave it to this one
         blocks = self._staged or not like.is_cuda
         for lane, thread in enumerate(self._threads):
-            stage = partial(self._start_next_collective, collectives, previous)
+            stage = partial(self._start_next_collective, collectives, previous, last_hop)
             if like.is_cuda and (lane == 0 or not blocks):  # the first stage waits for nothing
                 previous = done = run_on_side_stream(stage, lane)
             elif lane == 0 and like.is_cpu and self._encodes_in_caller:
@@ -222,6 +241,8 @@ class CollectivePipeline:
                 previous = done = thread.submit_for(like, stage, lane=1)
         if blocks:
             done = partial(self._waiter.wait_for_background_job, done, self._peers)
+        if blocks and like.is_cuda and self.position.workers_per_host > 1:
+            done = partial(self._run_last_hop, collectives, done, last_hop, like.device)
         self._pending.append(partial(self._waiter.time_cuda_stream_wait, done) if like.is_cuda else done)
         if blocks:
             self._in_flight.append((nbytes, self._pending[-1]))
@@ -262,6 +283,10 @@ class CollectivePipeline:
             raise self._stop
         for done in pending:
             done()
+        # The next wait will have about as many chunks: a step's under DDP, and only a module's under FSDP2,
+        # which NCCL overlaps with backward. All workers count the same, and so need not agree.
+        if pending:
+            self._staged = len(pending) >= self._fewest_staged
         if recurs:
             for channel in self._channels.values():
                 channel.post_receives_for_next_step()
@@ -287,25 +312,54 @@ class CollectivePipeline:
 
     @torch.no_grad()
     def _start_next_collective(
-        self, collectives: Steps, previous: Callable[[], _PendingCollective | None] | None
+        self,
+        collectives: Steps,
+        previous: Callable[[], _PendingCollective | None] | None,
+        last_hop: list[CollectiveRequest],
     ) -> _PendingCollective | None:
         """Advance a reduction's generator by one collective: wait for the previous one, pass its result in,
-        and start the one that is yielded next. Return None when the generator ends.
+        and start the one that is yielded next. Return None when the generator ends, or when that collective
+        is left in ``last_hop`` for NCCL.
         """
-        # Or each queued chunk would wait for a deadline of its own. With staged groups the first hop starts
-        # anyway, since the host's other GPUs may be waiting for it in NCCL.
-        if self._lost is not None and (previous or not self._staged):
-            raise self._lost
         try:
             flight = previous() if previous else None
-            return self._start_collective(
-                collectives.send(self._wait_for_collective(flight)) if flight else next(collectives)
-            )
+            if last_hop:
+                return None
+            # Or each queued chunk would wait for a deadline of its own. With staged groups the first hop
+            # starts anyway, since the host's other GPUs may be waiting for it in NCCL.
+            if self._lost is not None and (previous or not self._staged):
+                raise self._lost
+            request = collectives.send(self._wait_for_collective(flight)) if flight else next(collectives)
+            if self._staged and request.hop is CollectiveKind.GATHER_INSIDE and request.tensor.is_cuda:
+                # A barrier over gloo, since NCCL would wait forever for a GPU that has lost its peer.
+                arrived = torch.zeros(1, dtype=torch.uint8, device="cpu")
+                self._wait_for_collective(self._start_collective(CollectiveRequest(request.hop, arrived)))
+                last_hop.append(request)
+                return None
+            return self._start_collective(request)
         except StopIteration:
             return None
         except self._waiter.loss_error as error:
             self._lost = error
             raise
+
+    @torch.no_grad()
+    def _run_last_hop(
+        self,
+        collectives: Steps,
+        wait_for_threads: Callable[[], object],
+        last_hop: list[CollectiveRequest],
+        device: torch.device,
+    ) -> None:
+        """Queue the hop that the threads have left and its stage, and make the current stream wait."""
+        wait_for_threads()
+        stream = get_side_stream(device, _LAST_HOP_LANE)
+        if last_hop:  # unless an earlier wait has made room
+            request = last_hop.pop()
+            request.tensor.record_stream(stream)
+            with torch.cuda.stream(stream), suppress(StopIteration):
+                collectives.send(self._wait_for_collective(self._start_collective(request)))
+        torch.cuda.current_stream(device).wait_stream(stream)
 
     def _start_collective(self, exchange: CollectiveRequest) -> _PendingCollective:
         hop, tensor, _ = exchange
@@ -324,6 +378,8 @@ class CollectivePipeline:
     def _start_all_to_all(self, hop: CollectiveKind, received: Tensor, sent: Tensor) -> Any:
         if hop in self._channels and (self._staged or sent.is_cpu):
             return self._channels[hop].start_all_to_all(received, sent)
+        if hop is CollectiveKind.GATHER_INSIDE and self._staged and sent.is_cuda:
+            hop = CollectiveKind.SCATTER_INSIDE  # the host's group with NCCL, which no thread uses
         return dist.all_to_all_single(received, sent, group=self._groups[hop], async_op=True)
 
     def _wait_for_collective(self, pending: _PendingCollective) -> Tensor:

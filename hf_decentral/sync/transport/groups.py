@@ -7,6 +7,7 @@ under NCCL it is collective, and each process collects garbage at another time.
 from __future__ import annotations
 
 import logging
+import math
 import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -28,7 +29,12 @@ from hf_decentral.sync.transport.link.channel import Channel
 from hf_decentral.sync.transport.link.core import Link
 from hf_decentral.sync.transport.lost import summarize_distributed_error
 from hf_decentral.sync.transport.messages import gather
-from hf_decentral.sync.transport.routes import choose_route, get_distant_gloo_group, get_staged_backend
+from hf_decentral.sync.transport.routes import (
+    choose_route,
+    count_messages_that_repay_gloo,
+    get_distant_gloo_group,
+    get_staged_backend,
+)
 from hf_decentral.sync.transport.tunnel import is_tunnelled
 from hf_decentral.utils import network
 
@@ -91,7 +97,9 @@ class TransportGroups:
             averages_weights: whether blocking collectives send full weights. If not, gloo is fast enough for
                 their few GPU tensors.
         """
-        backend = choose_staged_backend() or get_backend_string_with_gloo()
+        backend = choose_staged_backend()
+        if count_messages_that_repay_gloo(layout.ranks) == math.inf:
+            backend = get_backend_string_with_gloo()
         all_workers = range(len(layout.ranks_by_worker))
         config = backend or dist.get_backend_config()
         is_sharded = len(layout.ranks) > 1 or bool(layout.spare)
@@ -123,7 +131,7 @@ class TransportGroups:
 
 
 def choose_staged_backend() -> str | None:
-    """Return the backend of staged groups if those must connect the machines, else None. Collective."""
+    """Return the backend of staged groups if those may connect the machines, else None. Collective."""
     choose_route(lambda: "gloo" in (get_backend_string_with_gloo() or dist.get_backend_config()))
     return get_staged_backend()
 
@@ -205,10 +213,12 @@ def create_and_track_process_groups[T](create_groups: Callable[[], T], owner: ob
 
 
 def create_ring_group(model: DistributedDataParallel, comm_timeout: float) -> Any:
-    """Return a group of all workers that, unlike the default one, has ``comm_timeout``. Collective."""
+    """Return a group of all workers that, unlike the default one, has ``comm_timeout``. Collective.
+
+    It has the default group's backend at any distance, so it sums at the stock job's speed and to its bits.
+    """
     timeout = timedelta(seconds=comm_timeout)
-    backend = choose_staged_backend()
-    create = partial(create_groups_and_get_own, [range(dist.get_world_size())], timeout, backend)
+    create = partial(create_groups_and_get_own, [range(dist.get_world_size())], timeout)
     group = create_and_track_process_groups(create, owner=model)
     # A first call makes NCCL allocate its buffers now, rather than during the backward pass.
     if model.device_type == "cuda":
