@@ -9,9 +9,10 @@ import triton
 import triton.language as tl
 from torch import Tensor
 
-from hf_decentral.sync.codecs.gradients.kernel_parts import round_to_bf16
+from hf_decentral.sync.codecs.gradients.kernel_parts import point_to, round_down, round_to_bf16
 
 _BLOCK = 2048
+_ALIGNMENT = tl.constexpr(16)
 _MOST_PROGRAMS = 1024  # for one tensor; enough to fill a GPU
 
 
@@ -48,14 +49,35 @@ def update_tensors(
 ) -> None:
     """Update some blocks of the tensor and the buffer in one row of ``table``."""
     entry = table + 3 * tl.program_id(0)
-    tensor = tl.load(entry).to(like.dtype)
-    buffer = tl.load(entry + 1).to(like.dtype)
+    tensor = tl.load(entry)
+    buffer = tl.load(entry + 1)
     numel = tl.load(entry + 2)
     is_taken = True
     if condition is not None:
         is_taken = tl.load(condition) != 0
         if UPDATE != "extrapolate_and_return":
             numel = tl.where(is_taken, numel, 0)
+    if (tensor | buffer | numel) % _ALIGNMENT == 0:  # then a thread moves 16 bytes at once
+        _update_blocks(like, tensor, buffer, numel, is_taken, share, UPDATE, BLOCK, _ALIGNMENT)
+    else:
+        _update_blocks(like, tensor, buffer, numel, is_taken, share, UPDATE, BLOCK, 1)
+
+
+@triton.jit
+def _update_blocks(
+    like: tl.tensor,
+    tensor_address: tl.tensor,
+    buffer_address: tl.tensor,
+    numel: tl.tensor,
+    is_taken: tl.tensor,
+    share: tl.tensor,
+    UPDATE: tl.constexpr,
+    BLOCK: tl.constexpr,
+    ALIGNMENT: tl.constexpr,
+) -> None:
+    tensor = point_to(tensor_address, like.dtype.element_ty, ALIGNMENT)
+    buffer = point_to(buffer_address, like.dtype.element_ty, ALIGNMENT)
+    numel = round_down(numel, ALIGNMENT)
     for start in range(tl.program_id(1).to(tl.int64) * BLOCK, numel, tl.num_programs(1) * BLOCK):
         indices = start + tl.arange(0, BLOCK)
         is_inside = indices < numel

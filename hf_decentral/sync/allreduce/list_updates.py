@@ -88,11 +88,13 @@ def _has_checked_kernel(update: str, device: torch.device, dtype: torch.dtype, h
         from hf_decentral.sync.allreduce.list_kernels import launch
 
         draw = torch.Generator(device).manual_seed(0)
-        values = torch.randn(2, 5000, generator=draw, dtype=dtype, device=device)
+        values = torch.randn(2, 5008, generator=draw, dtype=dtype, device=device)
+        sizes = [2560, 1, 2447]  # the kernel has a branch for tensors that are aligned, as the first is
         expected = values.clone()
         conditions = torch.tensor([False, True], device=device) if has_condition else [None]
         for condition in conditions:
-            launch(update, [values[0]], [values[1]], condition, 0.5)
+            tensors, buffers = (list(torch.split(row, sizes)) for row in values)
+            launch(update, tensors, buffers, condition, 0.5)
             _run_twin(update, [expected[0]], [expected[1]], condition, 0.5)
             if not torch.equal(values, expected):
                 return False

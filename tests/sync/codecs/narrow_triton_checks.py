@@ -29,6 +29,7 @@ SHAPES = {
     "k.lora_B.w": (115, 9),
     "bias": (9,),
 }
+ENCODING_KERNELS = "encode_tiles", "measure_segments", "subtract_blocks"
 LLAMA_MAPS = [(2048, 2048), (2048, 512), (2048, 512), (2048, 2048), (2048, 8192), (2048, 8192), (8192, 2048)]
 LLAMA_LORA = {
     f"{layer}.{k}.lora_{side}.weight": shape
@@ -142,7 +143,7 @@ def check_quantizers():
     assert fused.fuse(NarrowFormat(1), 16, 8192, CPU) is None and not fused.failures
     with cut_factors_to_tf32():
         assert fused.fuse(NarrowFormat(1), 8, 64, CPU), fused.failures
-        check_tiles((3, 4, 3, 2, 1), True, 13, 136)
+        check_tiles((3, 4, 3, 2, 1), True, 13, 520)
         check_overflows()
         check_ill_conditioned_tiles((3, 3, 2, 1, 1), steps=2)
 
@@ -192,10 +193,7 @@ def check_workers(hosts, inside, dtype, is_idle, step=1):
             ]
             simulate_collectives(generators, inside)
         for name, x in views.items():
-            # The interpreter truncates to bf16, where a GPU and the twin round.
-            equal = x[:-1] if dtype == torch.bfloat16 else x
-            assert have_equal_bits(equal, x[:1].expand_as(equal))
-            torch.testing.assert_close(x[0], x[-1], rtol=2**-7, atol=0)
+            assert have_equal_bits(x, x[:1].expand_as(x))
             assert torch.equal(buffers[name][:, [0, -1]], edges[name])
             missing[name] -= x.double().sum(0)
     for name, rest in missing.items():
@@ -258,8 +256,8 @@ def count_a_steps_launches():
         messages = 16 if is_idle else 11
         joining_copies = 8 if is_idle else 0
         checksums = 2 * (messages - 11)
-        assert (work.kernels["encode_tiles"], work.kernels["decode_blocks"]) == (messages, 11), work.kernels
-        assert work.launches == messages + 11 + joining_copies + checksums, (code, work.operations)
+        assert work.kernels == dict.fromkeys(ENCODING_KERNELS, messages) | {"decode_blocks": 11}, work.kernels
+        assert work.launches == 3 * messages + 11 + joining_copies + checksums, (code, work.operations)
 
 
 def compile_for_a_llama():
@@ -271,7 +269,7 @@ def compile_for_a_llama():
             residual = torch.zeros(chunk.shape, dtype=fused.RESIDUAL_DTYPE)
             message = quantizer.encode(residual.float(), residual, **chunk.format.make_state(residual))
             quantizer.decode(message[1:])
-    assert sorted(kernel.name for kernel in set(compiled)) == ["decode_blocks", "encode_tiles"]
+    assert sorted(kernel.name for kernel in set(compiled)) == ["decode_blocks", *ENCODING_KERNELS]
     for kernel in set(compiled):
         check_assembly(kernel, has_wide_accesses=False)
 

@@ -1,6 +1,7 @@
 """Checks of the kernels of `subbit`, `split` and the look-ahead, which test_triton.py runs in a process."""
 
 import math
+from contextlib import suppress
 from itertools import product
 from unittest.mock import patch
 
@@ -8,18 +9,20 @@ import torch
 from transformers import LlamaConfig, LlamaForCausalLM
 
 from benchmarks.gpu.speed_worker import LLAMA
+from benchmarks.simulated_all_reduce import simulate_collectives
 from hf_decentral.sync.allreduce import list_kernels, list_updates, reduction
-from hf_decentral.sync.allreduce.step_model import _echo_collectives
 from hf_decentral.sync.codecs.gradients import fused
+from hf_decentral.sync.codecs.gradients.formats import build_format
 from hf_decentral.sync.codecs.gradients.fused_subbit import FusedSplitQuantizer, FusedSubBitQuantizer
+from hf_decentral.sync.codecs.gradients.narrow_format import NarrowFormat
 from hf_decentral.sync.codecs.gradients.split import SplitFormat, view_flags
 from hf_decentral.sync.codecs.gradients.subbit import SubBitFormat
 from hf_decentral.sync.codecs.gradients.tile_table import Tiles, TileTable
 from hf_decentral.sync.codecs.gradients.tiles import GradientChunk, GradientRowRange
 from hf_decentral.sync.transport.collectives import WorkerPosition
 from hf_decentral.utils import kernel_check
-from tests.sync.codecs.triton_checks import CPU, build_reducer, check_workers
-from tests.sync.codecs.triton_tools import check_assembly, count_work, only_compile
+from tests.sync.codecs.triton_checks import CPU, build_reducer, check_one_form, check_workers
+from tests.sync.codecs.triton_tools import check_assembly, count_work, list_variants, only_compile
 
 SHAPES = {"odd": (75, 70), "wide": (64, 96), "bias": (9,)}
 
@@ -96,7 +99,8 @@ def interpret_tiles():
 def interpret_workers():
     torch.manual_seed(0)
     kernel_check.TRITON_DEVICE_TYPES = ("cpu",)
-    assert fused.fuse(SplitFormat(), 16, 24, CPU), fused.failures
+    with check_one_form:
+        assert fused.fuse(SplitFormat(), 16, 24, CPU), fused.failures
     with patch.object(FusedSubBitQuantizer, "matches_twin", lambda _: True):
         check_workers("split", 2, 2, torch.float32, 1, SHAPES)
         check_workers("split", 3, 1, torch.float32, 2, SHAPES)
@@ -146,11 +150,13 @@ def interpret_lists():
 
 
 def run_step(reducer, gradients):
-    position = WorkerPosition(0, 2)
-    for chunk in reducer.list_residual_chunks():
-        _echo_collectives(reducer.iter_residual_collectives(chunk), position)
-    for chunk in reducer.chunks:
-        _echo_collectives(reducer.iter_all_reduce_collectives(chunk, gradients), position)
+    """The other host sends the same messages."""
+    generators = [reducer.iter_residual_collectives(chunk) for chunk in reducer.list_residual_chunks()]
+    generators += [reducer.iter_all_reduce_collectives(chunk, gradients) for chunk in reducer.chunks]
+    for steps in generators:
+        sent = next(steps).tensor
+        with suppress(StopIteration):
+            steps.send(torch.cat([sent, sent]))
     list_updates.zero_if([torch.zeros(1)], reducer.checksum.sum().mul_(0).isnan())  # as on a GPU
 
 
@@ -206,4 +212,52 @@ def compile_for_gpus():
                     update, weights, weights, torch.tensor(True) if capability == 80 else None
                 )
         for kernel in compiled:
-            check_assembly(kernel, width % 16 == 0 and kernel.name not in ("send_right", "update_tensors"))
+            check_assembly(kernel, kernel.name != "send_right")
+
+
+def launch_only_checked_variants():
+    """In any dtype, layout and cluster. A quantizer needs one variant of each of its kernels."""
+    kernel_check.TRITON_DEVICE_TYPES = ("cpu",)
+    odd = {"w": (38, 26), "v": (114, 26)}
+    dense = {"w": (264, 96), "v": (72, 96)}
+    adapter = {"q.lora_A.w": (16, 520), "q.lora_B.w": (520, 16)}
+    jobs = [("int4", odd, 4), ("int8", dense, 4), ("subbit", dense, 9), ("split", dense, 12)]
+    jobs.append(("subbit-idle", adapter, 4))
+
+    def pass_anyway(matches_twin, *_):
+        matches_twin()  # its kernels have not run
+        return True
+
+    for (code, shapes, kernels), (hosts, inside) in product(jobs, [(2, 1), (3, 1), (2, 2)]):
+        reduction._get_quantizer.cache_clear()
+        positions = [WorkerPosition(k // inside, hosts, k % inside, inside) for k in range(hosts * inside)]
+        with list_variants() as checked, patch.object(fused, "passes_check", pass_anyway):
+            reducers = [reduction.QuantizedReducer(shapes, build_format(code), x, CPU) for x in positions]
+        assert len(checked) == kernels, (code, sorted(name for name, _ in checked))
+
+        forms = (torch.float32, 1, False), (torch.bfloat16, 0, True), (torch.float16, 1, True)
+        with list_variants() as launched:
+            for dtype, offset, sends_residuals in forms:
+                gradients = {
+                    name: torch.zeros(offset + size, dtype=dtype)[offset:]
+                    for name, size in reducers[0].sizes.items()
+                }
+                if sends_residuals:
+                    for chunk in reducers[0].list_residual_chunks():
+                        simulate_collectives([x.iter_residual_collectives(chunk) for x in reducers], inside)
+                for chunk in reducers[0].chunks:
+                    steps = [x.iter_all_reduce_collectives(chunk, gradients) for x in reducers]
+                    simulate_collectives(steps, inside)
+        assert launched and launched <= checked, (code, hosts, inside, launched - checked)
+
+
+def compile_for_amd():
+    kernel_check.TRITON_DEVICE_TYPES = ("cpu",)
+    with only_compile("gfx942") as compiled, patch.object(kernel_check, "warn_once"):
+        for fmt in build_format("int4"), SplitFormat(32, 8), NarrowFormat(1):
+            fused.failures.clear()
+            fused.fuse(fmt, 16, 512, CPU)
+            assert "disagrees" in fused.failures[CPU], fused.failures  # since the kernels have not run
+        weights = [torch.zeros(9)]
+        list_kernels.launch("extrapolate_and_return", weights, weights, torch.tensor(True))
+    assert all("hsaco" in kernel.asm for kernel in compiled)

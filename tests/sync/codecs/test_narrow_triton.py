@@ -8,7 +8,7 @@ pytestmark = pytest.mark.slow
 CHECKS = "tests.sync.codecs.narrow_triton_checks"
 
 
-def test_in_the_interpreter_they_agree_with_their_twin_in_two_launches_for_a_chunk():
+def test_in_the_interpreter_they_agree_with_their_twin_in_four_launches_for_a_chunk():
     run_checks(CHECKS, "check_quantizers", "check_reducers", "count_a_steps_launches", TRITON_INTERPRET="1")
 
 

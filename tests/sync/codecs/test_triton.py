@@ -28,3 +28,12 @@ def test_a_step_of_the_llama_in_subbit_or_split_takes_at_most_400_launches():
 
 def test_subbit_split_and_the_look_ahead_compile_with_no_spill(tmp_path):
     run_checks(SUBBIT_CHECKS, "compile_for_gpus", TRITON_CACHE_DIR=str(tmp_path))
+
+
+def test_a_step_launches_only_the_few_variants_that_the_startup_check_has_run():
+    run_checks(SUBBIT_CHECKS, "launch_only_checked_variants")
+
+
+@pytest.mark.exhaustive
+def test_they_compile_for_an_amd_gpu(tmp_path):
+    run_checks(SUBBIT_CHECKS, "compile_for_amd", TRITON_CACHE_DIR=str(tmp_path))

@@ -12,7 +12,7 @@ from hf_decentral.sync.allreduce import reduction
 from hf_decentral.sync.codecs.gradients import fused, integer_kernels
 from hf_decentral.sync.codecs.gradients.formats import build_format
 from hf_decentral.sync.codecs.gradients.quantizer import Quantizer
-from hf_decentral.sync.codecs.gradients.tile_table import Tiles, TileTable
+from hf_decentral.sync.codecs.gradients.tile_table import IS_BFLOAT16, Tiles, TileTable
 from hf_decentral.sync.codecs.gradients.tiles import GradientChunk, GradientRowRange
 from hf_decentral.sync.transport.collectives import WorkerPosition
 from hf_decentral.utils import kernel_check
@@ -20,6 +20,8 @@ from tests.sync.codecs.triton_tools import check_assembly, count_work, only_comp
 
 CPU = torch.device("cpu")
 SHAPES = {"odd": (37, 75), "wide": (32, 160), "convolution": (16, 8, 3, 3), "bias": (9,)}
+# The interpreter is slow, so most startup checks take a single form of gradients.
+check_one_form = patch.object(fused, "_CHECKED_FORMS", fused._CHECKED_FORMS[:1])
 
 
 def draw(*shape):
@@ -30,6 +32,7 @@ def have_equal_bits(first, second):
     return torch.equal(first, second) and torch.equal(first.signbit(), second.signbit())
 
 
+@check_one_form
 def check_tiles(bits, height, width):
     """Four tiles: an ordinary one, one with zeros, an unused one, and one after a spike."""
     ours = fused.fuse(build_format(f"int{bits}"), height, width, CPU)
@@ -59,6 +62,7 @@ def check_tiles(bits, height, width):
         assert ours.decode(message).isfinite().flatten(1).all(1).tolist() == [False, True, True, True]
 
 
+@check_one_form
 def build_reducer(code, position, has_triton, shapes=SHAPES):
     reduction._get_quantizer.cache_clear()
     with patch.object(kernel_check, "TRITON_DEVICE_TYPES", ("cpu",) if has_triton else ()):
@@ -119,6 +123,14 @@ def check_a_wrong_kernel_is_not_used():
     assert fused.fuse(build_format("int4"), 8, 16, CPU) is None
     fused.failures.clear()
 
+    # A kernel that is wrong in one form only: it takes a misaligned bf16 gradient for float16.
+    assert fused.fuse(build_format("int4"), 8, 16, CPU), fused.failures
+    form = Tiles.form.fget
+    wrong = property(lambda tiles: form(tiles) if tiles.is_aligned else form(tiles) & ~IS_BFLOAT16)
+    with patch.object(Tiles, "form", wrong), patch.object(kernel_check, "warn_once"):
+        assert fused.fuse(build_format("int4"), 8, 16, CPU) is None
+    fused.failures.clear()
+
 
 def interpret():
     torch.manual_seed(0)
@@ -162,7 +174,7 @@ def compile_for_gpus():
         chunk = GradientChunk((GradientRowRange("", 0, height, width),), (1, height, width), None)
         located = TileTable(chunk, CPU).locate({"": torch.zeros(height * width, dtype=dtype)})
         residual = torch.zeros(1, height, width, dtype=fused.RESIDUAL_DTYPE)
-        for tiles in (located, Tiles([torch.zeros(1, height, width)])):
+        for tiles in (located, Tiles.of(torch.zeros(1, height, width))):
             with only_compile(capability) as compiled:
                 message = quantizer.encode(tiles, residual)
                 quantizer.decode_into(

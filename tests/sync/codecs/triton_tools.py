@@ -97,12 +97,14 @@ def count_work(executes=True):
 
 @contextmanager
 def only_compile(capability):
-    """Yield a list that gets each launched kernel, compiled for such a GPU and not run."""
+    """Yield a list that gets each launched kernel, compiled for such a GPU and not run. AMD's have names."""
     import triton
     from triton.backends.compiler import GPUTarget
 
+    is_amd = isinstance(capability, str)
+    target = GPUTarget("hip", capability, 64) if is_amd else GPUTarget("cuda", capability, 32)
     driver = SimpleNamespace(
-        get_current_target=lambda: GPUTarget("cuda", capability, 32),
+        get_current_target=lambda: target,
         get_current_device=lambda: capability,
         get_current_stream=lambda _: 0,
     )
@@ -115,6 +117,21 @@ def only_compile(capability):
 
     with patch.object(triton.JITFunction, "run", compile_kernel):
         yield compiled
+
+
+@contextmanager
+def list_variants():
+    """Yield a set that gets the name and the cache key of each launched kernel. Nothing is compiled."""
+    import triton
+
+    variants = set()
+
+    def skip_compiling(key, fn, **_):
+        variants.add((fn.name, str(key)))
+        return True
+
+    with only_compile(90), patch.object(triton.knobs.runtime, "jit_cache_hook", skip_compiling):
+        yield variants
 
 
 def check_assembly(kernel, has_wide_accesses):

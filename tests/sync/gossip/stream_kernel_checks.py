@@ -30,6 +30,7 @@ SIGNS = [
     Chunk(4, 0, 1, 1),
 ]
 FACTORS = [Chunk(0, 3, 70, 67, 33), Chunk(3, 0, 39, 1), Chunk(1, 0, 9, 131, 3), Chunk(2, 0, 5, 36, 2)]
+WIDE_KERNELS = "measure_rows", "measure_columns", "pack_signs", "apply_messages"
 TRAINED_SHAPES = (30, 4, 15), (9,)
 RUNS = {
     2: [("stream(2, 1)", torch.bfloat16, None), ("stream(5, 2, 2)", torch.float32, None)],
@@ -268,6 +269,15 @@ def compile_for_gpus():
             owners.update_residuals(model, fragment, message, [1.0], reply)
             edits._measure_in_triton(model.params)
         for kernel in {kernel.hash: kernel for kernel in compiled}.values():
-            check_assembly(kernel, has_wide_accesses=False)
+            check_assembly(kernel, has_wide_accesses=kernel.name in WIDE_KERNELS)
             if kernel.name == "apply_messages":  # or the shared model would differ from the twin's
                 assert not any(word in kernel.asm["ptx"] for word in ("fma.", ".ftz", "add.f32", "mul.f32"))
+
+
+def compile_for_amd():
+    for fragment in (SIGNS, FACTORS):
+        model = build_model(torch.bfloat16, 1)
+        with use_triton(), patch.object(fused, "_passes_check"), only_compile("gfx942") as compiled:
+            model.apply(fragment, model.encode(fragment).expand(2, -1), [0.5, 0.5], [0])
+            edits._measure_in_triton(model.params)
+        assert len(compiled) > 4 and all("hsaco" in kernel.asm for kernel in compiled)

@@ -24,3 +24,8 @@ def test_workers_with_and_without_triton_hold_the_same_shared_model():
 
 def test_they_compile_for_ampere_and_hopper_without_a_spill_or_a_fused_multiply_add(tmp_path):
     run_checks(CHECKS, "compile_for_gpus", TRITON_CACHE_DIR=str(tmp_path))
+
+
+@pytest.mark.exhaustive
+def test_they_compile_for_an_amd_gpu(tmp_path):
+    run_checks(CHECKS, "compile_for_amd", TRITON_CACHE_DIR=str(tmp_path))

@@ -64,7 +64,7 @@ GPU_WORK = {
     SPLIT: GpuWork(36, 6.5, 13),
     "subbit": GpuWork(30, 4.5, 11),
 }
-ADAPTER_WORK = GpuWork(31, 4.5, 2)
+ADAPTER_WORK = GpuWork(31, 4.5, 4)
 """The same for each message in the format of an adapter."""
 FUSED_LOOK_AHEAD_BYTES = 40
 LOOK_AHEAD_BYTES = 88

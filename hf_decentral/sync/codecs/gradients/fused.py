@@ -8,17 +8,20 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
+from itertools import product
 from typing import Any, cast
 
 import torch
 from torch import Tensor
 
-from hf_decentral.sync.codecs.gradients.tile_table import Tiles, TileTable
+from hf_decentral.sync.codecs.gradients.tile_table import DTYPES, Tiles, TileTable
 from hf_decentral.sync.codecs.gradients.tiles import GradientChunk, GradientRowRange, TileFormat
 from hf_decentral.utils.kernel_check import has_triton, passes_check
 from hf_decentral.utils.names import import_object
 
 RESIDUAL_DTYPE = torch.bfloat16
+# Each dtype of gradients, at an aligned address and one element after it. A kernel has a branch for each.
+_CHECKED_FORMS = list(product(DTYPES, (0, 1)))
 failures: dict[torch.device, str] = {}
 
 
@@ -37,6 +40,9 @@ class FusedQuantizer(ABC):
         self._width = width
         self._device = device
         self._message_bytes = fmt.count_tile_bits(height, width) // 8
+        # They stand in for absent arguments, since None would need another compiled kernel.
+        self._no_tiles = torch.empty(1, dtype=torch.float32, device=device)
+        self._no_table = torch.empty(1, dtype=torch.int64, device=device)
 
     @staticmethod
     @abstractmethod
@@ -66,19 +72,26 @@ class FusedQuantizer(ABC):
     def decode_sum(self, messages: Sequence[Tensor], weight: float) -> Tensor:
         """Return the sum of the messages' float32 tiles, each multiplied by ``weight``."""
         tiles = messages[0].new_empty(len(messages[0]), self._height, self._width, dtype=torch.float32)
-        self.decode_into(Tiles([tiles]), messages, weight, 1.0, tiles.new_empty(1))
+        self.decode_into(Tiles.of(tiles), messages, weight, 1.0, tiles.new_empty(1))
         return tiles
 
+    def _list_tile_arguments(self, tiles: Tiles) -> tuple[Tensor | int | None, ...]:
+        """Return the first arguments of ``kernel_parts.locate``."""
+        if tiles.table is None:
+            return tiles.tensors[0], self._no_table, self._no_table, tiles.form
+        return self._no_tiles, tiles.table, tiles.addresses, tiles.form
+
     def matches_twin(self) -> bool:
-        """Send a matrix whose last tile is padded. Return whether its error is kept and about as small as
-        the twin's, and one or two messages decode to the twin's bits.
+        """Send a matrix whose last tile is padded, in each form. Return whether its error is kept and about
+        as small as the twin's, and one or two messages decode to the twin's bits.
         """
-        tiles, located = self._draw_sample()
+        tiles = self._draw_sample()
+        forms = [self._locate_sample(tiles, dtype, offset) for dtype, offset in _CHECKED_FORMS]
         turn = {"turn": 0} if self._format.takes_turn else {}
         twin_residual = torch.zeros_like(tiles)
         self.twin.encode(tiles.clone(), twin_residual, **self._format.make_state(twin_residual), **turn)
         checks = []
-        for source in (located, tiles):
+        for source in (*forms, Tiles.of(tiles)):
             residual = torch.zeros_like(tiles, dtype=RESIDUAL_DTYPE)
             message = self.encode(source, residual, **self._format.make_state(residual), **turn)
             error = tiles - self.twin.decode(message)
@@ -86,26 +99,38 @@ class FusedQuantizer(ABC):
             checks.append(bool((residual - error).abs().max() <= 2**-6 * tiles.abs().max()))
 
         pair = message, message.flip(0)
-        self.decode_into(located, pair, 0.5, 1.0, tiles.new_empty(1))
-        checks.append(self._holds(located, self.twin.decode_mean(*pair)))
-        self.decode_into(located, [message], 1 / 3, 1.0, tiles.new_empty(1))
-        checks.append(self._holds(located, self.twin.decode(message, 1 / 3)))
-        checks.append(torch.equal(self.decode(message), self.twin.decode(message)))
+        mean = self.twin.decode_mean(*pair)
+        for located in forms:
+            self.decode_into(located, pair, 0.5, 1.0, tiles.new_empty(1))
+            checks.append(self._holds(located, mean))
+        checks.append(torch.equal(self.decode(message, 1 / 3), self.twin.decode(message, 1 / 3)))
         return all(checks)
 
-    def _draw_sample(self) -> tuple[Tensor, Tiles]:
-        """Return a random matrix of two tiles that lacks its last row, both packed and where it lies."""
+    def _draw_sample(self) -> Tensor:
+        """Return two tiles of a random matrix that lacks its last row. Each dtype holds them exactly."""
+        draw = torch.Generator(self._device).manual_seed(0)
+        shape = 2, self._height, self._width
+        tiles = torch.randn(shape, generator=draw, dtype=torch.float32, device=self._device)
+        tiles[-1, -1] = 0
+        return tiles.bfloat16().half().float()
+
+    def _locate_sample(self, tiles: Tensor, dtype: torch.dtype, offset: int) -> Tiles:
+        """Copy the sample into a gradient that begins ``offset`` elements after an aligned address."""
         part = GradientRowRange("", 0, 2 * self._height - 1, self._width)
         chunk = GradientChunk((part,), (2, self._height, self._width), self._format)
-        draw = torch.Generator(self._device).manual_seed(0)
-        matrix = torch.randn(
-            part.height * part.width, generator=draw, dtype=torch.float32, device=self._device
-        )
-        located = TileTable(chunk, matrix.device).locate({"": matrix})
-        return chunk.pack_into_tiles({"": matrix}, torch.float32), cast("Tiles", located)
+        gradient = tiles.new_empty(offset + part.height * part.width, dtype=dtype)[offset:]
+        gradient.copy_(tiles.flatten()[: -self._width])
+        return cast("Tiles", TileTable(chunk, gradient.device).locate({"": gradient}))
 
     def _holds(self, sample: Tiles, tiles: Tensor) -> bool:
-        return torch.equal(sample.tensors[0], tiles.flatten()[: -self._width])
+        gradient = sample.tensors[0]
+        return torch.equal(gradient, tiles.flatten()[: -self._width].to(gradient.dtype))
+
+
+def align(message: Tensor, alignment: int) -> Tensor:
+    """Return a message that is contiguous and aligned, as a kernel assumes. A reducer's needs no copy."""
+    message = message.contiguous()
+    return message.clone() if message.data_ptr() % alignment else message
 
 
 def fuse(fmt: TileFormat, height: int, width: int, device: torch.device) -> FusedQuantizer | None:

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from hf_decentral.sync.codecs.gradients import subbit_kernels as kernels
-from hf_decentral.sync.codecs.gradients.fused import RESIDUAL_DTYPE, FusedQuantizer
+from hf_decentral.sync.codecs.gradients.fused import RESIDUAL_DTYPE, FusedQuantizer, align
 from hf_decentral.sync.codecs.gradients.kernel_parts import MOST_PROGRAMS
 from hf_decentral.sync.codecs.gradients.tile_table import Tiles
 
@@ -19,7 +19,9 @@ _STRIP = {"ROWS": 16, "COLUMNS": 128, **_FUSION}
 # A product reads a factor beside each block, so its strips are higher.
 _PRODUCT_STRIP = {"ROWS": 64, "COLUMNS": 64, "num_warps": 8, **_FUSION}
 _BAND = {"ROWS": 64, "COLUMNS": 32, **_FUSION}
+_BLOCK = {"ROWS": 32, "COLUMNS": 128, **_FUSION}  # of decoding
 _CHECKED_SIDE = 256
+_SIGNS_ALIGNMENT = 8  # it divides the size of a tile's second message
 
 
 class FusedSubBitQuantizer(FusedQuantizer):
@@ -40,7 +42,6 @@ class FusedSubBitQuantizer(FusedQuantizer):
         signs: Tensor | None = None,
     ) -> Tensor:
         """Return the message for ``tiles + residual``, and leave the rest in ``residual``. See the twin."""
-        source = Tiles.of(tiles)
         count, height, width = residual.shape
         rank = basis.shape[1]
         strips = count, math.ceil(height / _STRIP["ROWS"])
@@ -55,22 +56,23 @@ class FusedSubBitQuantizer(FusedQuantizer):
         size = self._message_bytes
         message = basis.new_empty(count, size, dtype=torch.uint8)
         _, row_scales, column_scales, bits, units, words, padding = torch.split(message, self.twin.fields, 1)
-        inputs = *source.arguments, residual, signs, norms, squares
+        first_signs, _, has_signs = self._list_sign_arguments([] if signs is None else [signs])
+        inputs = *self._list_tile_arguments(Tiles.of(tiles)), residual, first_signs, has_signs, norms, squares
         scaled = residual, weights, scales
         factors = projector, inverse_gram, units, words, size, rank, height, width
         sent_rows = message, row_scales, column_scales, bits, size, self.twin.find_first_row(turn)
 
         with torch.cuda.device_of(residual):  # type: ignore[no-untyped-call]
-            kernels.measure_norms[strips](*inputs, height, width, source.is_aligned, **_STRIP)
+            kernels.measure_norms[strips](*inputs, height, width, **_STRIP)
             flags = padding if padding.numel() else message, padding.shape[1], size
-            kernels.add_gradient[strips](*inputs, weights, *flags, height, width, source.is_aligned, **_STRIP)
+            kernels.add_gradient[strips](*inputs, weights, *flags, height, width, **_STRIP)
             kernels.fit_columns[bands](*scaled, height, width, **_BAND)
             for start, stride in (basis, self.twin.first_stride), (right, 1):
                 samples = count, math.ceil(product_strips[1] / stride)
                 sizes = stride, rank, height, width
                 kernels.find_left[samples](*scaled, left, start, self.twin.noise, *sizes, **_PRODUCT_STRIP)
                 kernels.find_right[bands](*scaled, left, right, *sizes, **_BAND)
-            kernels.send_right[(count,)](scales, right, basis, *factors, COLUMNS=64, **_FUSION)
+            kernels.send_right[(count,)](scales, right, basis, *factors, COLUMNS=64, num_warps=8, **_FUSION)
             kernels.send_left[product_strips](residual, weights, means, *factors, **_PRODUCT_STRIP)
             kernels.send_rows[bands](residual, means, *sent_rows, self.twin.period, height, width, **_BAND)
         return message
@@ -87,27 +89,31 @@ class FusedSubBitQuantizer(FusedQuantizer):
         """Write the sum of one or two messages and of their ``signs``, times ``weight`` and ``factor``."""
         height = self._height
         width = self._width
-        block = _PRODUCT_STRIP
+        block = _BLOCK
         grid = len(messages[0]), math.ceil(height / block["ROWS"]), math.ceil(width / block["COLUMNS"])
-        received = tuple(x.contiguous() for x in messages), tuple(x.contiguous() for x in signs) or None
+        aligned = [align(message, 4) for message in messages]
+        received = aligned[0], aligned[-1], len(aligned), *self._list_sign_arguments(signs)
         starts = list(accumulate(self.twin.fields))[1:5]
         sizes = self._message_bytes, self.twin.period, len(self.twin.noise), height, width
         with torch.cuda.device_of(messages[0]):  # type: ignore[no-untyped-call]
             kernels.decode_block[grid](
-                *target.arguments,
+                *self._list_tile_arguments(target),
                 *received,
                 checksum,
                 *starts,
                 *sizes,
                 float(weight),
                 float(factor),
-                target.is_aligned,
                 **block,
             )
         torch.autograd.graph.increment_version(target.tensors)  # as torch's own copy would
 
+    def _list_sign_arguments(self, signs: Sequence[Tensor]) -> tuple[Tensor | None, Tensor | None, int]:
+        """Return two senders' second messages, and whether there are any. ``subbit`` never has them."""
+        return None, None, 0
+
     def matches_twin(self) -> bool:
-        """Check on small tiles that need the same compiled kernels, since large ones would take gigabytes."""
+        """Check on small tiles, since large ones would take gigabytes. All shapes share their kernels."""
         height, width = (min(side, _CHECKED_SIDE + side % 16) for side in (self._height, self._width))
         return type(self)(self._format, height, width, self._device)._check_messages()
 
@@ -136,18 +142,28 @@ class FusedSplitQuantizer(FusedSubBitQuantizer):
         count, height, width = tiles.shape
         strips = count, math.ceil(height / _STRIP["ROWS"])
         with torch.cuda.device_of(tiles):  # type: ignore[no-untyped-call]
-            kernels.add_signs[strips](tiles, signs.contiguous(), float(weight), height, width, **_STRIP)
+            kernels.add_signs[strips](
+                tiles, align(signs, _SIGNS_ALIGNMENT), float(weight), height, width, **_STRIP
+            )
         return tiles
 
     def decode_with_signs(self, messages: Sequence[Tensor], signs: Sequence[Tensor]) -> Tensor:
         """Return the mean of one or two senders' first messages, and of the signs that they apply."""
         tiles = messages[0].new_empty(len(messages[0]), self._height, self._width, dtype=torch.float32)
-        self.decode_into(Tiles([tiles]), messages, 1 / len(messages), 1.0, tiles.new_empty(1), signs)
+        self.decode_into(Tiles.of(tiles), messages, 1 / len(messages), 1.0, tiles.new_empty(1), signs)
         return tiles
+
+    def _list_sign_arguments(self, signs: Sequence[Tensor]) -> tuple[Tensor | None, Tensor | None, int]:
+        if not signs:
+            unread = self._no_table.view(torch.uint8)
+            return unread, unread, 0
+        aligned = [align(message, _SIGNS_ALIGNMENT) for message in signs]
+        return aligned[0], aligned[-1], 1
 
     def _check_messages(self) -> bool:
         """Return also whether both messages decode to the twin's bits, and add up to their input."""
-        tiles, located = self._draw_sample()
+        tiles = self._draw_sample()
+        located = self._locate_sample(tiles, torch.float32, 0)
         before = tiles.flip(0)
         residual = before.to(RESIDUAL_DTYPE)
         signs = self.encode_signs(residual)

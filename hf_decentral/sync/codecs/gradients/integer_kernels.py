@@ -15,12 +15,16 @@ import triton.language as tl
 from torch import Tensor
 
 from hf_decentral.sync.codecs.gradients import quantizer
-from hf_decentral.sync.codecs.gradients.fused import FusedQuantizer
+from hf_decentral.sync.codecs.gradients.fused import FusedQuantizer, align
 from hf_decentral.sync.codecs.gradients.kernel_parts import (
     MOST_PROGRAMS,
+    TILE_ARGUMENTS,
+    find_block,
     flag_overflow,
+    load_gradient,
     load_scales,
     locate,
+    store_gradient,
     store_scales,
 )
 from hf_decentral.sync.codecs.gradients.tile_table import Tiles
@@ -34,6 +38,10 @@ _STRIP_ELEMENTS = 1 << 13  # what a program's registers hold; also the widest ti
 # A decoded product is exact, so a fused multiply-add gives the twin's bits.
 _COMPILER_OPTIONS = {"num_warps": 8, "enable_fp_fusion": True}
 _SCALES_BLOCK = 1024
+# Triton may specialize on a quantizer's sizes, and on new tensors, which are always aligned.
+_kernel = triton.jit(
+    do_not_specialize=[*TILE_ARGUMENTS, "residual", "first", "second", "senders", "checksum"]
+)
 
 
 class FusedIntegerQuantizer(FusedQuantizer):
@@ -48,6 +56,8 @@ class FusedIntegerQuantizer(FusedQuantizer):
         # Rounding and decoding have nothing to reduce, so their strips are smaller.
         self._word_rows = max(1, self._rows // 4)
         self._word_strips = math.ceil(height // self._per_byte / self._word_rows)
+        self._residual_alignment = 16 if width % 16 == 0 else 1
+        self._message_alignment = 16 if self._message_bytes % 16 == 0 else 1
 
     @staticmethod
     def fits(height: int, width: int) -> bool:
@@ -56,7 +66,7 @@ class FusedIntegerQuantizer(FusedQuantizer):
 
     def encode(self, tiles: Tensor | Tiles, residual: Tensor) -> Tensor:
         """Return the message for ``tiles + residual``, and store the new error in ``residual``."""
-        source = Tiles.of(tiles)
+        inputs = *self._list_tile_arguments(Tiles.of(tiles)), residual
         count, height, width = residual.shape
         strips = math.ceil(height / self._rows)
         sizes = height, strips * width, strips
@@ -66,40 +76,32 @@ class FusedIntegerQuantizer(FusedQuantizer):
         output = keeps, message, self._message_bytes, height, width
         blocks = math.ceil(max(height, width) / _SCALES_BLOCK)
         with torch.cuda.device_of(residual):  # type: ignore[no-untyped-call]
-            measure_strips[count, strips](
-                *source.arguments, residual, *maxima, height, width, **self._get_options(source, self._rows)
-            )
+            options = self._get_options(self._residual_alignment, self._rows)
+            measure_strips[count, strips](*inputs, *maxima, height, width, **options)
             choose_scales[count, blocks](
                 *maxima, *output, strips, self._levels, _SCALES_BLOCK, **_COMPILER_OPTIONS
             )
-            options = self._get_options(source, self._word_rows)
-            round_strips[count, self._word_strips](
-                *source.arguments, residual, *output, self._per_byte, **options
-            )
+            options = self._get_options(self._residual_alignment, self._word_rows)
+            round_strips[count, self._word_strips](*inputs, *output, self._per_byte, **options)
         return message
 
     def decode_into(
         self, target: Tiles, messages: Sequence[Tensor], weight: float, factor: float, checksum: Tensor
     ) -> None:
         """Write ``factor`` times the sum of one or two messages, each decoded with ``weight``."""
-        first, *others = (message.contiguous() for message in messages)
-        received = (
-            first,
-            others[0] if others else None,
-            checksum,
-            self._message_bytes,
-            self._height,
-            self._width,
-        )
-        options = self._get_options(target, self._word_rows)
-        with torch.cuda.device_of(first):  # type: ignore[no-untyped-call]
-            decode_strips[len(first), self._word_strips](
-                *target.arguments, *received, float(weight), float(factor), self._per_byte, **options
+        aligned = [align(message, self._message_alignment) for message in messages]
+        received = aligned[0], aligned[-1], len(aligned), checksum
+        sizes = self._message_bytes, self._height, self._width
+        factors = float(weight), float(factor)
+        options = self._get_options(self._message_alignment, self._word_rows)
+        with torch.cuda.device_of(aligned[0]):  # type: ignore[no-untyped-call]
+            decode_strips[len(aligned[0]), self._word_strips](
+                *self._list_tile_arguments(target), *received, *sizes, *factors, self._per_byte, **options
             )
         torch.autograd.graph.increment_version(target.tensors)  # as torch's own copy would
 
-    def _get_options(self, tiles: Tiles, rows: int) -> dict[str, int]:
-        return {"ALIGNED": tiles.is_aligned, "ROWS": rows, "COLUMNS": self._columns, **_COMPILER_OPTIONS}
+    def _get_options(self, alignment: int, rows: int) -> dict[str, int]:
+        return {"ALIGNMENT": alignment, "ROWS": rows, "COLUMNS": self._columns, **_COMPILER_OPTIONS}
 
 
 @triton.jit
@@ -108,18 +110,19 @@ def _find_magnitudes(values: tl.tensor) -> tl.tensor:
     return tl.where(values == values, tl.abs(values), _INFINITY)
 
 
-@triton.jit
+@_kernel
 def measure_strips(
-    values: tl.tensor,
+    packed: tl.tensor,
     table: tl.tensor,
     addresses: tl.tensor,
+    form: tl.tensor,
     residual: tl.tensor,
     row_maxima: tl.tensor,
     column_maxima: tl.tensor,
     strip_maxima: tl.tensor,
     height: tl.tensor,
     width: tl.tensor,
-    ALIGNED: tl.constexpr,
+    ALIGNMENT: tl.constexpr,
     ROWS: tl.constexpr,
     COLUMNS: tl.constexpr,
 ) -> None:
@@ -134,10 +137,10 @@ def measure_strips(
     strip = tile * tl.num_programs(1) + tl.program_id(1)
     rows = tl.program_id(1) * ROWS + tl.arange(0, ROWS)
     columns = tl.arange(0, COLUMNS)
-    pointers, is_inside = locate(values, table, addresses, rows, columns, height, width, ALIGNED)
-    gradient = tl.load(pointers, is_inside, other=0.0).to(tl.float32)
-    pointers, is_inside = locate(residual, None, None, rows, columns, height, width, False)
-    error = tl.load(pointers, is_inside, other=0.0).to(tl.float32)
+    pointers, is_inside = find_block(residual, rows, columns, height, width, ALIGNMENT)
+    error = tl.load(pointers, is_inside, other=0.0)  # it is in flight while the gradient is loaded
+    gradient = load_gradient(locate(packed, table, addresses, form, height, width), rows, columns)
+    error = error.to(tl.float32)
 
     tl.store(strip_maxima + 2 * strip + 1, tl.max(_find_magnitudes(error)))
     for keeps in tl.static_range(2):
@@ -188,11 +191,12 @@ def choose_scales(
     store_scales(message, height + lines, tl.where(is_unused, _SILENT, of_columns), lines < width)
 
 
-@triton.jit
+@_kernel
 def round_strips(
-    values: tl.tensor,
+    packed: tl.tensor,
     table: tl.tensor,
     addresses: tl.tensor,
+    form: tl.tensor,
     residual: tl.tensor,
     keeps_residual: tl.tensor,
     message: tl.tensor,
@@ -200,12 +204,13 @@ def round_strips(
     height: tl.tensor,
     width: tl.tensor,
     PER_BYTE: tl.constexpr,
-    ALIGNED: tl.constexpr,
+    ALIGNMENT: tl.constexpr,
     ROWS: tl.constexpr,
     COLUMNS: tl.constexpr,
 ) -> None:
     """Write a strip of the message's bytes, and the residual of the elements in them."""
     tile = tl.program_id(0).to(tl.int64)
+    view = locate(packed, table, addresses, form, height, width)
     message += tile * message_bytes
     keeps = tl.load(keeps_residual + tile) != 0
     word_height = height // PER_BYTE
@@ -216,12 +221,11 @@ def round_strips(
 
     words = tl.zeros((ROWS, COLUMNS), tl.int32)
     for half in tl.static_range(PER_BYTE):
-        rows = word_rows + half * word_height
+        rows = tl.where(word_rows < word_height, word_rows + half * word_height, height)
         of_rows = load_scales(message, rows, rows < height)[:, None]
-        pointers, is_inside = locate(values, table, addresses, rows, columns, height, width, ALIGNED)
-        total = tl.load(pointers, is_inside & has_word, other=0.0).to(tl.float32)
-        errors, _ = locate(residual, None, None, rows, columns, height, width, False)
-        total += tl.where(keeps, tl.load(errors, has_word, other=0.0).to(tl.float32), 0.0)
+        errors, _ = find_block(residual, rows, columns, height, width, ALIGNMENT)
+        error = tl.load(errors, has_word, other=0.0)
+        total = load_gradient(view, rows, columns) + tl.where(keeps, error.to(tl.float32), 0.0)
         integers = tl.floor(total * (1 / of_rows) * (1 / of_columns) + 0.5)
         integers = tl.where(integers == integers, integers, 0.0)  # the row's scale shows the overflow
         tl.store(errors, total - integers * of_columns * of_rows, has_word)
@@ -257,13 +261,15 @@ def _decode(
     return values * of_columns[None, :] * of_rows[:, None]
 
 
-@triton.jit
+@_kernel
 def decode_strips(
-    values: tl.tensor,
+    packed: tl.tensor,
     table: tl.tensor,
     addresses: tl.tensor,
+    form: tl.tensor,
     first: tl.tensor,
     second: tl.tensor,
+    senders: tl.tensor,
     checksum: tl.tensor,
     message_bytes: tl.tensor,
     height: tl.tensor,
@@ -271,21 +277,21 @@ def decode_strips(
     weight: tl.tensor,
     factor: tl.tensor,
     PER_BYTE: tl.constexpr,
-    ALIGNED: tl.constexpr,
+    ALIGNMENT: tl.constexpr,
     ROWS: tl.constexpr,
     COLUMNS: tl.constexpr,
 ) -> None:
     """Write ``factor`` times the sum of one or two messages, each decoded with ``weight``."""
+    view = locate(packed, table, addresses, form, height, width)
     offset = tl.program_id(0).to(tl.int64) * message_bytes
+    first = tl.multiple_of(first + offset, ALIGNMENT)
+    second = tl.multiple_of(second + offset, ALIGNMENT)
     word_height = height // PER_BYTE
     word_rows = tl.program_id(1) * ROWS + tl.arange(0, ROWS)
     columns = tl.arange(0, COLUMNS)
     for half in tl.static_range(PER_BYTE):
-        total = _decode(first + offset, checksum, word_rows, columns, height, width, weight, half, PER_BYTE)
-        if second is not None:
-            total += _decode(
-                second + offset, checksum, word_rows, columns, height, width, weight, half, PER_BYTE
-            )
-        rows = word_rows + half * word_height
-        pointers, is_inside = locate(values, table, addresses, rows, columns, height, width, ALIGNED)
-        tl.store(pointers, total * factor, is_inside & (word_rows < word_height)[:, None])
+        total = _decode(first, checksum, word_rows, columns, height, width, weight, half, PER_BYTE)
+        if senders == 2:
+            total += _decode(second, checksum, word_rows, columns, height, width, weight, half, PER_BYTE)
+        rows = tl.where(word_rows < word_height, word_rows + half * word_height, height)
+        store_gradient(view, rows, columns, total * factor)

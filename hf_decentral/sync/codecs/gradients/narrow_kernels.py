@@ -1,8 +1,10 @@
 """The Triton kernels of an adapter's format. Their twin, and the message's layout, are in narrow.py.
 
-One program encodes a whole tile. It sweeps several times over the columns, a *block* at a time, and holds the
-small matrices in registers, padded to ``SIDE`` rows and columns. The sizes, strides and widths are ordinary
-arguments, so an adapter of one rank compiles each kernel once.
+One program writes a whole tile's message. It sweeps several times over the columns, a *block* at a time, and
+holds the small matrices in registers, padded to ``SIDE`` rows and columns. A chunk has fewer tiles than a GPU
+has multiprocessors, so the sweeps before and after that are kernels with many programs for each tile.
+
+The sizes, strides and widths are ordinary arguments, so an adapter of one rank compiles each kernel once.
 """
 
 from __future__ import annotations
@@ -21,11 +23,15 @@ from hf_decentral.sync.codecs.gradients.adapters import WIDE
 from hf_decentral.sync.codecs.gradients.fused import FusedQuantizer
 from hf_decentral.sync.codecs.gradients.kernel_parts import (
     SMALLEST_DOT,
+    TILE_ARGUMENTS,
     flag_overflow,
     floor_power_of_two,
+    load_elements,
     load_powers,
     load_scales,
+    locate,
     round_to_bf16,
+    store_elements,
     store_powers,
     store_scales,
 )
@@ -46,23 +52,24 @@ _SMALLEST_ROW = tl.constexpr(narrow.SMALLEST_ROW)
 _SMALLEST_UNIT = tl.constexpr(narrow.SMALLEST_UNIT)
 _LONGEST_TILE = tl.constexpr(LONGEST_TILE)
 _LOW_BITS = tl.constexpr(0x01010101)  # the lowest bit of each byte of an int32
-_BLOCK_ELEMENTS = 1 << 11
+# The elements of a block in each kernel. More would spill registers, and fewer wait more often for memory.
+_MEASURED_ELEMENTS = 1 << 11
+_ENCODED_ELEMENTS = 1 << 12
+_DECODED_ELEMENTS = 1 << 13
+_SEGMENT = tl.constexpr(512)  # columns that one program measures; no fewer than a block has
 # A decoded product is exact, so a fused multiply-add gives the twin's bits.
 _COMPILER_OPTIONS = {"num_warps": 8, "num_stages": 1, "enable_fp_fusion": True}
-_UNSPECIALIZED = [
-    "values",
-    "message_bytes",
-    "rank",
-    "width",
-    "is_tall",
-    "has_table",
-    "gain_sizes",
-    "directions",
-]
+_kernel = triton.jit(
+    do_not_specialize=[
+        *TILE_ARGUMENTS,
+        *("message_bytes", "rank", "width", "is_tall", "gain_sizes", "directions", "is_alone"),
+        *("residual", "norms", "first", "second", "third", "fourth", "count", "senders", "checksum"),
+    ]
+)
 
 
 class FusedNarrowQuantizer(FusedQuantizer):
-    """Encodes in one kernel, and decodes up to four messages in another."""
+    """Encodes in three kernels, and decodes up to four messages in another."""
 
     def __init__(self, fmt: NarrowFormat, height: int, width: int, device: torch.device) -> None:
         super().__init__(fmt, height, width, device)
@@ -72,9 +79,7 @@ class FusedNarrowQuantizer(FusedQuantizer):
         first_planes = torch.tensor([0, *accumulate(fmt.widths)], dtype=torch.int32, device=device)
         tile = rank, self._columns, int(fmt.is_tall)
         self._layout = first_planes, self._message_bytes, *tile, 2 ** fmt.widths[0], self._directions
-        self._no_table = first_planes.new_empty(1, dtype=torch.int64)
-        side = max(SMALLEST_DOT.value, triton.next_power_of_2(rank))
-        self._options = {"SIDE": side, "BLOCK": _BLOCK_ELEMENTS // side, **_COMPILER_OPTIONS}
+        self._side = max(SMALLEST_DOT.value, triton.next_power_of_2(rank))
 
     @staticmethod
     def fits(height: int, width: int) -> bool:
@@ -98,11 +103,12 @@ class FusedNarrowQuantizer(FusedQuantizer):
         senders = count // 2 if isinstance(messages, narrow.WithResiduals) else count
         received = [message.contiguous() for message in messages]
         received += received[:1] * (4 - count)  # the kernel has four pointers
-        grid = len(received[0]), math.ceil(self._columns / self._options["BLOCK"])
+        options = self._get_options(_DECODED_ELEMENTS)
+        grid = len(received[0]), math.ceil(self._columns / options["BLOCK"])
         factors = float(weight), float(factor)
         with torch.cuda.device_of(received[0]):  # type: ignore[no-untyped-call]
             decode_blocks[grid](
-                *self._list_arguments(target), *received, count, senders, *factors, checksum, **self._options
+                *self._list_arguments(target), *received, count, senders, *factors, checksum, **options
             )
         torch.autograd.graph.increment_version(target.tensors)  # as torch's own copy would
 
@@ -110,41 +116,57 @@ class FusedNarrowQuantizer(FusedQuantizer):
         count = len(residual)
         message = residual.new_empty(count, self._message_bytes, dtype=torch.uint8)
         scratch = residual.new_empty(count, 2 + self._directions, self._columns, dtype=torch.float32)
-        tensors = residual, norms, message, scratch, self._start, self.twin.spacings, self.twin.size_rules
+        keeps = residual.new_empty(count, dtype=torch.float32)
+        segments = math.ceil(self._columns / _SEGMENT.value)
+        squares = residual.new_empty(count, segments, 2, dtype=torch.float32)
+        grams = residual.new_empty(count, segments, 2, self._side, self._side, dtype=torch.float32)
+        inputs = *self._list_arguments(source), residual, int(is_alone)
+        rules = self._start, self.twin.spacings, self.twin.size_rules
+        options = self._get_options(_ENCODED_ELEMENTS)
+        blocks = math.ceil(self._columns / options["BLOCK"])
         with torch.cuda.device_of(residual):  # type: ignore[no-untyped-call]
-            encode_tiles[count,](*self._list_arguments(source), *tensors, int(is_alone), **self._options)
+            measure_segments[count, segments, 2](
+                *inputs, squares, grams, **self._get_options(_MEASURED_ELEMENTS)
+            )
+            encode_tiles[count,](*inputs, squares, grams, keeps, message, norms, scratch, *rules, **options)
+            subtract_blocks[count, blocks](*inputs, keeps, message, **options)
         return message
 
+    def _get_options(self, elements: int) -> dict[str, int]:
+        return {"SIDE": self._side, "BLOCK": elements // self._side, **_COMPILER_OPTIONS}
+
     def _list_arguments(self, tiles: Tiles) -> tuple[Tensor | int | None, ...]:
-        """Return both kernels' first arguments. A table of None would compile them a second time."""
-        if tiles.table is None:
-            return tiles.tensors[0], self._no_table, self._no_table, 0, *self._layout
-        return *tiles.arguments, 1, *self._layout
+        """Return each kernel's first arguments."""
+        return *self._list_tile_arguments(tiles), *self._layout
 
 
 @triton.jit
 def _locate(
-    values: tl.tensor,
+    packed: tl.tensor,
     table: tl.tensor,
     addresses: tl.tensor,
-    has_table: tl.tensor,
+    form: tl.tensor,
     rank: tl.tensor,
     width: tl.tensor,
     is_tall: tl.tensor,
 ) -> tl.tuple:
-    """Return the *view* of this program's tile as ``[rank, columns]``: its start, strides and used sizes."""
-    tile = tl.program_id(0).to(tl.int64)
-    start = values + tile * rank * width
-    stride = tl.where(is_tall != 0, rank, width).to(tl.int64)
-    if has_table:
-        entry = table + 5 * tile
-        start = tl.load(addresses + tl.load(entry)).to(values.dtype) + tl.load(entry + 1)
-        stride = tl.load(entry + 2)
-        rank = tl.load(entry + 3 + is_tall).to(tl.int32)
-        width = tl.load(entry + 4 - is_tall).to(tl.int32)
+    """Return the address of this program's tile of gradients, its form, and its view from that address."""
+    height = tl.where(is_tall != 0, width, rank)
+    address, form, stride, used_height, used_width = locate(
+        packed, table, addresses, form, height, rank + width - height
+    )
     is_transposed = (stride < 0) != (is_tall != 0)
-    stride = tl.abs(stride)
-    return start, tl.where(is_transposed, 1, stride), tl.where(is_transposed, stride, 1), rank, width
+    row_stride = tl.where(is_transposed, 1, tl.abs(stride))
+    column_stride = tl.where(is_transposed, tl.abs(stride), 1)
+    used_rank = tl.where(is_tall != 0, used_width, used_height)
+    return address, form, (0, row_stride, column_stride, used_rank, used_height + used_width - used_rank)
+
+
+@triton.jit
+def _locate_residual(residual: tl.tensor, rank: tl.tensor, width: tl.tensor, is_tall: tl.tensor) -> tl.tuple:
+    """Return the *view* of this program's tile as ``[rank, columns]``: its start, strides and used sizes."""
+    start = residual + tl.program_id(0).to(tl.int64) * rank * width
+    return start, tl.where(is_tall != 0, 1, width), tl.where(is_tall != 0, rank, 1), rank, width
 
 
 @triton.jit
@@ -160,6 +182,28 @@ def _find_block(view: tl.tuple, left: tl.tensor, SIDE: tl.constexpr, BLOCK: tl.c
 def _load_block(view: tl.tuple, left: tl.tensor, SIDE: tl.constexpr, BLOCK: tl.constexpr) -> tl.tensor:
     pointers, is_inside = _find_block(view, left, SIDE, BLOCK)
     return tl.load(pointers, is_inside, other=0.0).to(tl.float32)
+
+
+@triton.jit
+def _load_gradient(gradient: tl.tuple, left: tl.tensor, SIDE: tl.constexpr, BLOCK: tl.constexpr) -> tl.tensor:
+    address, form, view = gradient
+    offsets, is_inside = _find_block(view, left, SIDE, BLOCK)
+    return load_elements(address, form, offsets, is_inside, 1)
+
+
+@triton.jit
+def _load_total(
+    gradient: tl.tuple,
+    error: tl.tuple,
+    keeps: tl.tensor,
+    left: tl.tensor,
+    SIDE: tl.constexpr,
+    BLOCK: tl.constexpr,
+) -> tl.tensor:
+    """Return a block of the gradient, plus that of the residual if the tile ``keeps`` it."""
+    pointers, is_inside = _find_block(error, left, SIDE, BLOCK)
+    kept = tl.load(pointers, is_inside, other=0.0)  # it is in flight while the gradient is loaded
+    return _load_gradient(gradient, left, SIDE, BLOCK) + keeps * kept.to(tl.float32)
 
 
 @triton.jit
@@ -300,12 +344,12 @@ def _load_values(
     return values * tl.where(gains > 0, 1 / tl.maximum(gains, _SMALLEST_GAIN), 0.0), gains > 0
 
 
-@triton.jit(do_not_specialize=[*_UNSPECIALIZED, "residual", "norms", "is_alone"])
-def encode_tiles(
-    values: tl.tensor,
+@_kernel
+def measure_segments(
+    packed: tl.tensor,
     table: tl.tensor,
     addresses: tl.tensor,
-    has_table: tl.tensor,
+    form: tl.tensor,
     first_planes: tl.tensor,
     message_bytes: tl.tensor,
     rank: tl.tensor,
@@ -314,21 +358,72 @@ def encode_tiles(
     gain_sizes: tl.tensor,
     directions: tl.tensor,
     residual: tl.tensor,
-    norms: tl.tensor,
+    is_alone: tl.tensor,
+    squares: tl.tensor,
+    grams: tl.tensor,
+    SIDE: tl.constexpr,
+    BLOCK: tl.constexpr,
+) -> None:
+    """Measure some columns, both without and with their residual: only the whole tile shows which counts.
+    The grid is ``(tiles, segments, 2)``.
+
+    Args:
+        is_alone: whether the residual is sent without a gradient.
+        squares: ``[tiles, segments, 2]``, the sums of the gradient's and of the residual's.
+        grams: ``[tiles, segments, 2, SIDE, SIDE]``.
+    """
+    gradient = _locate(packed, table, addresses, form, tl.where(is_alone != 0, 0, rank), width, is_tall)
+    error = _locate_residual(residual, rank, width, is_tall)
+    keeps = tl.program_id(2)
+    sums = tl.zeros((SIDE, BLOCK), tl.float32)
+    gram = tl.zeros((SIDE, SIDE), tl.float32)
+    begin = tl.program_id(1) * _SEGMENT
+    for left in range(begin, tl.minimum(begin + _SEGMENT, width), BLOCK):
+        errors = _load_block(error, left, SIDE, BLOCK)
+        block = _load_gradient(gradient, left, SIDE, BLOCK)
+        measured = tl.where(keeps != 0, errors, block)
+        sums += measured * measured
+        block += keeps * errors
+        block *= tl.sqrt(tl.rsqrt(tl.maximum(tl.sum(block * block, 0), _SMALLEST_SQUARE)))[None, :]
+        # TF32 suffices here and for the values, since the residual keeps whatever they miss.
+        gram = tl.dot(block, tl.trans(block), gram)
+    index = 2 * (tl.program_id(0).to(tl.int64) * tl.num_programs(1) + tl.program_id(1)) + keeps
+    tl.store(squares + index, tl.sum(sums))
+    lines = tl.arange(0, SIDE)
+    tl.store(grams + (index * SIDE + lines[:, None]) * SIDE + lines[None, :], gram)
+
+
+@_kernel
+def encode_tiles(
+    packed: tl.tensor,
+    table: tl.tensor,
+    addresses: tl.tensor,
+    form: tl.tensor,
+    first_planes: tl.tensor,
+    message_bytes: tl.tensor,
+    rank: tl.tensor,
+    width: tl.tensor,
+    is_tall: tl.tensor,
+    gain_sizes: tl.tensor,
+    directions: tl.tensor,
+    residual: tl.tensor,
+    is_alone: tl.tensor,
+    squares: tl.tensor,
+    grams: tl.tensor,
+    keeps_residual: tl.tensor,
     message: tl.tensor,
+    norms: tl.tensor,
     scratch: tl.tensor,
     start: tl.tensor,
     spacings: tl.tensor,
     size_rules: tl.tensor,
-    is_alone: tl.tensor,
     SIDE: tl.constexpr,
     BLOCK: tl.constexpr,
 ) -> None:
-    """Write a tile's message, residual and norm. The grid is ``(tiles,)``.
+    """Write a tile's message and norm, and whether it keeps its residual. The grid is ``(tiles,)``.
 
     Args:
         scratch: ``[tiles, 2 + directions, width]``, for the columns' lengths, gains and values.
-        is_alone: whether the residual is sent without a gradient.
     """
     tile = tl.program_id(0).to(tl.int64)
     message += tile * message_bytes
@@ -337,36 +432,31 @@ def encode_tiles(
     planes = exponents + rank * (1 + directions)
     layout = first_planes, rank, width, gain_sizes, directions
     rows = tl.arange(0, SIDE)[:, None]
-    gradient_rows = tl.where(is_alone != 0, 0, rank)
-    gradient = _locate(values, table, addresses, has_table, gradient_rows, width, is_tall)
-    error = _locate(residual, table, addresses, 0, rank, width, is_tall)
+    places = tl.arange(0, SIDE)[None, :]
+    gradient = _locate(packed, table, addresses, form, tl.where(is_alone != 0, 0, rank), width, is_tall)
+    error = _locate_residual(residual, rank, width, is_tall)
 
     # Decide whether the residual counts, as low_bit.add_gradients_to_residual does.
-    gradient_squares = tl.zeros((SIDE, BLOCK), tl.float32)
-    error_squares = tl.zeros((SIDE, BLOCK), tl.float32)
-    for left in range(0, width, BLOCK):
-        block = _load_block(gradient, left, SIDE, BLOCK)
-        gradient_squares += block * block
-        block = _load_block(error, left, SIDE, BLOCK)
-        error_squares += block * block
-    norm = tl.sqrt(tl.sum(gradient_squares))
-    left_over = tl.sqrt(tl.sum(error_squares))
+    count = tl.cdiv(width, _SEGMENT)
+    segments = tl.arange(0, _LONGEST_TILE // _SEGMENT)
+    squares += 2 * (tile * count + segments)
+    norm = tl.sqrt(tl.sum(tl.load(squares, segments < count, other=0.0)))
+    left_over = tl.sqrt(tl.sum(tl.load(squares + 1, segments < count, other=0.0)))
     previous_norm = tl.load(norms + tile, is_alone == 0, other=0.0)
     is_used = (norm != 0) | (is_alone != 0)
     norm = tl.where(is_used, norm, previous_norm)
     keeps = (norm >= tl.minimum(previous_norm / _SPIKE, left_over / _HARMLESS)).to(tl.float32)
+    tl.store(keeps_residual + tile, keeps)
 
-    # TF32 suffices for the Gram matrix and the values, since the residual keeps whatever they miss.
     gram = tl.zeros((SIDE, SIDE), tl.float32)
-    for left in range(0, width, BLOCK):
-        block = _load_block(gradient, left, SIDE, BLOCK) + keeps * _load_block(error, left, SIDE, BLOCK)
-        block *= tl.sqrt(tl.rsqrt(tl.maximum(tl.sum(block * block, 0), _SMALLEST_SQUARE)))[None, :]
-        gram = tl.dot(block, tl.trans(block), gram)
+    for segment in range(0, count, 1):
+        index = 2 * (tile * count + segment) + keeps.to(tl.int32)
+        gram += tl.load(grams + index * SIDE * SIDE + rows * SIDE + places)
     analysis, synthesis = _find_directions(gram, start, rank, directions)
     analysis = tl.where(is_used, analysis, 0.0)
 
     for left in range(0, width, BLOCK):
-        block = _load_block(gradient, left, SIDE, BLOCK) + keeps * _load_block(error, left, SIDE, BLOCK)
+        block = _load_total(gradient, error, keeps, left, SIDE, BLOCK)
         block = tl.dot(analysis, block)
         columns = left + tl.arange(0, BLOCK)
         tl.store(scratch + columns, tl.sqrt(tl.sum(block * block, 0)), columns < width)
@@ -386,12 +476,12 @@ def encode_tiles(
     sent_columns = tl.maximum(tl.sum((indices > 0).to(tl.float32)), 1.0)
     tl.debug_barrier()
 
-    squares = tl.zeros((SIDE, BLOCK), tl.float32)
+    sums = tl.zeros((SIDE, BLOCK), tl.float32)
     for left in range(0, width, BLOCK):
         block, _ = _load_values(scratch, layout, left, SIDE, BLOCK)
-        squares += block * block
+        sums += block * block
     spacing = tl.load(spacings + rows, rows < directions, other=0.0)
-    spacing *= tl.sqrt(tl.sum(squares, 1)[:, None] / sent_columns)
+    spacing *= tl.sqrt(tl.sum(sums, 1)[:, None] / sent_columns)
     spacing = tl.maximum(spacing, _SMALLEST_UNIT)
 
     # Round the values, and fit each direction's step by least squares.
@@ -408,7 +498,6 @@ def encode_tiles(
         energies += levels * levels
     synthesis *= (tl.sum(products, 1) / tl.maximum(tl.sum(energies, 1), 1.0))[:, None]
 
-    places = tl.arange(0, SIDE)[None, :]
     largest = tl.max(tl.abs(synthesis), 0)[None, :]
     units = floor_power_of_two(tl.maximum(largest * (2 / _LARGEST_FACTOR), _SMALLEST_UNIT))
     store_powers(exponents + places, units, places < rank)
@@ -416,22 +505,46 @@ def encode_tiles(
     tl.store(exponents + (1 + rows) * rank + places, integers, (rows < directions) & (places < rank))
     padding = 2 * gain_sizes + rank * (1 + directions) + tl.load(first_planes + 1 + directions) * (width // 8)
     tl.store(message + padding, 0, padding < message_bytes)
-    tl.debug_barrier()
-
-    for left in range(0, width, BLOCK):
-        block = _load_block(gradient, left, SIDE, BLOCK) + keeps * _load_block(error, left, SIDE, BLOCK)
-        errors, has_error = _find_block(error, left, SIDE, BLOCK)
-        tl.store(errors, round_to_bf16(block - _decode_block(message, layout, left, SIDE, BLOCK)), has_error)
 
 
-@triton.jit(
-    do_not_specialize=[*_UNSPECIALIZED, "first", "second", "third", "fourth", "count", "senders", "checksum"]
-)
-def decode_blocks(
-    values: tl.tensor,
+@_kernel
+def subtract_blocks(
+    packed: tl.tensor,
     table: tl.tensor,
     addresses: tl.tensor,
-    has_table: tl.tensor,
+    form: tl.tensor,
+    first_planes: tl.tensor,
+    message_bytes: tl.tensor,
+    rank: tl.tensor,
+    width: tl.tensor,
+    is_tall: tl.tensor,
+    gain_sizes: tl.tensor,
+    directions: tl.tensor,
+    residual: tl.tensor,
+    is_alone: tl.tensor,
+    keeps_residual: tl.tensor,
+    message: tl.tensor,
+    SIDE: tl.constexpr,
+    BLOCK: tl.constexpr,
+) -> None:
+    """Write a block of the residual: what the message has not sent. The grid is ``(tiles, blocks)``."""
+    tile = tl.program_id(0).to(tl.int64)
+    left = tl.program_id(1) * BLOCK
+    layout = first_planes, rank, width, gain_sizes, directions
+    gradient = _locate(packed, table, addresses, form, tl.where(is_alone != 0, 0, rank), width, is_tall)
+    error = _locate_residual(residual, rank, width, is_tall)
+    total = _load_total(gradient, error, tl.load(keeps_residual + tile), left, SIDE, BLOCK)
+    sent = _decode_block(message + tile * message_bytes, layout, left, SIDE, BLOCK)
+    pointers, is_inside = _find_block(error, left, SIDE, BLOCK)
+    tl.store(pointers, round_to_bf16(total - sent), is_inside)
+
+
+@_kernel
+def decode_blocks(
+    packed: tl.tensor,
+    table: tl.tensor,
+    addresses: tl.tensor,
+    form: tl.tensor,
     first_planes: tl.tensor,
     message_bytes: tl.tensor,
     rank: tl.tensor,
@@ -468,6 +581,6 @@ def decode_blocks(
         limit = _LATE_SPIKE * load_scales(late, gain_sizes - 1, k >= senders)
         is_spike = (k >= senders) & (load_scales(message, gain_sizes - 1, k >= senders) > limit)
         total += tl.where(is_spike, 0.0, _decode_block(message, layout, left, SIDE, BLOCK))
-    view = _locate(values, table, addresses, has_table, rank, width, is_tall)
-    pointers, is_inside = _find_block(view, left, SIDE, BLOCK)
-    tl.store(pointers, total * weight * factor, is_inside)
+    address, form, view = _locate(packed, table, addresses, form, rank, width, is_tall)
+    offsets, is_inside = _find_block(view, left, SIDE, BLOCK)
+    store_elements(address, form, offsets, total * weight * factor, is_inside, 1)

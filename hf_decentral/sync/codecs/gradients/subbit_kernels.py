@@ -14,13 +14,18 @@ import triton.language as tl
 from hf_decentral.sync.codecs.gradients import low_bit, subbit
 from hf_decentral.sync.codecs.gradients.kernel_parts import (
     SMALLEST_DOT,
+    TILE_ARGUMENTS,
+    find_block,
     flag_overflow,
     floor_power_of_two,
     invert_cholesky,
+    load_gradient,
     load_powers,
     load_scales,
     locate,
+    round_down,
     round_to_bf16,
+    store_gradient,
     store_powers,
     store_scales,
 )
@@ -39,7 +44,9 @@ _SHIFT = tl.constexpr(1e-5)  # of a Gram matrix's diagonal; it outweighs the rou
 # Triton would compile a kernel again for each value or alignment of these.
 _kernel = triton.jit(
     do_not_specialize=[
-        *("rank", "stride", "strips", "period", "first", "message_bytes", "padding_bytes"),
+        *TILE_ARGUMENTS,
+        *("height", "width", "rank", "stride", "period", "first", "message_bytes", "padding_bytes"),
+        *("second", "senders", "signs", "second_signs", "has_signs", "checksum"),
         *("units", "words", "row_scales", "column_scales", "bits", "padding", "norms"),
         *("units_at", "words_at", "column_scales_at", "bits_at"),
     ]
@@ -47,10 +54,16 @@ _kernel = triton.jit(
 
 
 @triton.jit
+def _hint_sides(height: tl.tensor, width: tl.tensor) -> tl.tuple:
+    """Tell the compiler that 8 divides a tile's sides, as in every shape of these formats."""
+    return round_down(height, 8), round_down(width, 8)
+
+
+@triton.jit
 def _load_block(
     residual: tl.tensor, rows: tl.tensor, columns: tl.tensor, height: tl.tensor, width: tl.tensor
 ) -> tl.tensor:
-    pointers, is_inside = locate(residual, None, None, rows, columns, height, width, False)
+    pointers, is_inside = find_block(residual, rows, columns, height, width)
     return tl.load(pointers, is_inside, other=0.0).to(tl.float32)
 
 
@@ -63,7 +76,7 @@ def _store_block(
     width: tl.tensor,
     block: tl.tensor,
 ) -> None:
-    pointers, is_inside = locate(residual, None, None, rows, columns, height, width, False)
+    pointers, is_inside = find_block(residual, rows, columns, height, width)
     tl.store(pointers, round_to_bf16(block), is_inside)
 
 
@@ -87,7 +100,7 @@ def _load_factor(factor: tl.tensor, lines: tl.tensor, length: tl.tensor, rank: t
 def _store_factor(
     target: tl.tensor, lines: tl.tensor, length: tl.tensor, rank: tl.tensor, factor: tl.tensor
 ) -> None:
-    pointers, is_inside = locate(target, None, None, tl.arange(0, SMALLEST_DOT), lines, rank, length, False)
+    pointers, is_inside = find_block(target, tl.arange(0, SMALLEST_DOT), lines, rank, length)
     tl.store(pointers, factor, is_inside)
 
 
@@ -136,13 +149,21 @@ def _send_factor(
 
 @triton.jit
 def _receive_factor(
-    units: tl.tensor, words: tl.tensor, lines: tl.tensor, end: tl.tensor, length: tl.tensor, rank: tl.tensor
+    units: tl.tensor,
+    words: tl.tensor,
+    start: tl.tensor,
+    end: tl.tensor,
+    length: tl.tensor,
+    rank: tl.tensor,
+    COUNT: tl.constexpr,
 ) -> tuple[tl.tensor, tl.tensor]:
-    """Return what :func:`_send_factor` has written."""
+    """Return what :func:`_send_factor` has written, for ``COUNT`` lines."""
     directions = tl.arange(0, SMALLEST_DOT)[:, None]
-    is_inside = (directions < rank) & (lines < end)[None, :]
-    pairs = tl.load(words + directions * (length // 2) + lines[None, :] // 2, is_inside, other=0x88)
-    integers = ((pairs.to(tl.int32) >> (lines[None, :] % 2 * 4)) & 15) - 8
+    pairs = start // 2 + tl.arange(0, COUNT // 2)[None, :]
+    is_inside = (directions < rank) & (pairs < end // 2)
+    both = tl.load(words + directions * (length // 2) + pairs, is_inside, other=0x88).to(tl.int32)
+    integers = tl.reshape(tl.join(both & 15, both >> 4), (SMALLEST_DOT, COUNT)) - 8
+    lines = start + tl.arange(0, COUNT)
     return integers.to(tl.float32), load_powers(units + lines, lines < end)
 
 
@@ -156,33 +177,52 @@ def _multiply_factors(
 
 
 @triton.jit
+def _find_signs(signs: tl.tensor, height: tl.tensor, width: tl.tensor) -> tl.tensor:
+    """Return the start of this tile's second message of ``split``."""
+    size = 2 * (height + width) + height // 8 * width
+    return tl.multiple_of(signs + tl.program_id(0).to(tl.int64) * size, 8)
+
+
+@triton.jit
 def _decode_signs(
-    signs: tl.tensor, rows: tl.tensor, columns: tl.tensor, height: tl.tensor, width: tl.tensor
+    signs: tl.tensor,
+    is_sent: tl.tensor,
+    weight: tl.tensor,
+    rows: tl.tensor,
+    columns: tl.tensor,
+    height: tl.tensor,
+    width: tl.tensor,
 ) -> tl.tensor:
-    """Return a block of this tile's second message of ``split``."""
+    """Return a block of this tile's second message of ``split``, times a ``weight`` of 0, 1 or -1. Unless
+    it ``is_sent``, return zeros.
+    """
     eighth = height // 8
-    signs += tl.program_id(0).to(tl.int64) * (2 * (height + width) + eighth * width)
-    is_inside = (rows < height)[:, None] & (columns < width)[None, :]
+    signs = _find_signs(signs, height, width)
+    has_row = rows < tl.where(is_sent, height, 0)
+    has_column = columns < tl.where(is_sent, width, 0)
+    is_inside = has_row[:, None] & has_column[None, :]
     start = signs + 2 * (height + width)
     pointers = start + (rows % eighth)[:, None] * width + columns[None, :]
-    is_negative = (tl.load(pointers, is_inside, other=0).to(tl.int32) >> (rows // eighth)[:, None]) & 1
-    of_rows = load_scales(signs, rows, rows < height)[:, None]
-    of_columns = load_scales(signs, height + columns, columns < width)[None, :]
-    return tl.where(is_inside, tl.where(is_negative == 1, -of_rows, of_rows) * of_columns, 0.0)
+    words = tl.load(pointers, is_inside, other=0).to(tl.int32)
+    is_negative = (words & (1 << (rows // eighth % 8))[:, None]) != 0
+    of_rows = tl.where(has_row, weight * load_scales(signs, rows, has_row), 0.0)[:, None]
+    of_columns = tl.where(has_column, load_scales(signs, height + columns, has_column), 0.0)[None, :]
+    return tl.where(is_negative, -of_rows, of_rows) * of_columns
 
 
 @_kernel
 def measure_norms(
-    values: tl.tensor,
+    packed: tl.tensor,
     table: tl.tensor,
     addresses: tl.tensor,
+    form: tl.tensor,
     residual: tl.tensor,
     signs: tl.tensor,
+    has_signs: tl.tensor,
     norms: tl.tensor,
     squares: tl.tensor,
     height: tl.tensor,
     width: tl.tensor,
-    ALIGNED: tl.constexpr,
     ROWS: tl.constexpr,
     COLUMNS: tl.constexpr,
 ) -> None:
@@ -190,19 +230,20 @@ def measure_norms(
 
     ``squares`` is ``[tiles, strips, 4]``, and also gets the last norm, which the next kernel overwrites.
     """
+    height, width = _hint_sides(height, width)
+    view = locate(packed, table, addresses, form, height, width)
     rows = tl.program_id(1) * ROWS + tl.arange(0, ROWS)
     of_gradient = tl.zeros((ROWS, COLUMNS), tl.float32)
     of_error = tl.zeros((ROWS, COLUMNS), tl.float32)
     of_rest = tl.zeros((ROWS, COLUMNS), tl.float32)
     for start in range(0, width, COLUMNS):
         columns = start + tl.arange(0, COLUMNS)
-        pointers, is_inside = locate(values, table, addresses, rows, columns, height, width, ALIGNED)
-        gradient = tl.load(pointers, is_inside, other=0.0).to(tl.float32)
-        of_gradient += gradient * gradient
         error = _load_block(residual, rows, columns, height, width)
+        gradient = load_gradient(view, rows, columns)
+        of_gradient += gradient * gradient
         of_error += error * error
         if signs is not None:
-            error -= _decode_signs(signs, rows, columns, height, width)
+            error -= _decode_signs(signs, has_signs != 0, 1.0, rows, columns, height, width)
         of_rest += error * error
     squares += 4 * (tl.program_id(0) * tl.num_programs(1) + tl.program_id(1))
     tl.store(squares, tl.sum(of_gradient))
@@ -213,11 +254,13 @@ def measure_norms(
 
 @_kernel
 def add_gradient(
-    values: tl.tensor,
+    packed: tl.tensor,
     table: tl.tensor,
     addresses: tl.tensor,
+    form: tl.tensor,
     residual: tl.tensor,
     signs: tl.tensor,
+    has_signs: tl.tensor,
     norms: tl.tensor,
     squares: tl.tensor,
     weights: tl.tensor,
@@ -226,7 +269,6 @@ def add_gradient(
     message_bytes: tl.tensor,
     height: tl.tensor,
     width: tl.tensor,
-    ALIGNED: tl.constexpr,
     ROWS: tl.constexpr,
     COLUMNS: tl.constexpr,
 ) -> None:
@@ -234,6 +276,7 @@ def add_gradient(
 
     A row's weight is the inverse of its mean magnitude: zero in an unused tile, and NaN after an overflow.
     """
+    height, width = _hint_sides(height, width)
     tile = tl.program_id(0).to(tl.int64)
     strips = tl.num_programs(1)
     squares += 4 * tile * strips
@@ -251,19 +294,20 @@ def add_gradient(
     if tl.program_id(1) == 0:
         tl.store(norms + tile, norm, norm != 0)
         places = tl.arange(0, 8)
-        flag = 0 if signs is None else is_applied.to(tl.int32)
+        flag = (is_applied & (has_signs != 0)).to(tl.int32)
         flags = tl.where(places == padding_bytes - 1, flag, 0)
         tl.store(padding + tile * message_bytes + places, flags.to(tl.uint8), places < padding_bytes)
 
+    view = locate(packed, table, addresses, form, height, width)
     rows = tl.program_id(1) * ROWS + tl.arange(0, ROWS)
     magnitudes = tl.zeros((ROWS, COLUMNS), tl.float32)
     for start in range(0, width, COLUMNS):
         columns = start + tl.arange(0, COLUMNS)
         error = _load_block(residual, rows, columns, height, width)
         if signs is not None:
-            error -= tl.where(is_applied, _decode_signs(signs, rows, columns, height, width), 0.0)
-        pointers, is_inside = locate(values, table, addresses, rows, columns, height, width, ALIGNED)
-        total = tl.load(pointers, is_inside, other=0.0).to(tl.float32) + tl.where(keeps, error, 0.0)
+            share = is_applied.to(tl.float32)
+            error -= _decode_signs(signs, has_signs != 0, share, rows, columns, height, width)
+        total = load_gradient(view, rows, columns) + tl.where(keeps, error, 0.0)
         _store_block(residual, rows, columns, height, width, total)
         magnitudes += tl.abs(total)
     means = tl.maximum(tl.sum(magnitudes, 1) / width, _SMALLEST_ROW)
@@ -281,6 +325,7 @@ def fit_columns(
     COLUMNS: tl.constexpr,
 ) -> None:
     """Find a band's column scales: the mean magnitudes of the weighted rows that are not zero."""
+    height, width = _hint_sides(height, width)
     columns = tl.program_id(1) * COLUMNS + tl.arange(0, COLUMNS)
     sums = tl.zeros((ROWS, COLUMNS), tl.float32)
     counts = tl.zeros((ROWS,), tl.float32)
@@ -309,6 +354,7 @@ def find_left(
     COLUMNS: tl.constexpr,
 ) -> None:
     """Do the first half of a power iteration, on a strip of every ``stride``-th row."""
+    height, width = _hint_sides(height, width)
     samples = tl.program_id(1) * ROWS + tl.arange(0, ROWS)
     directions = tl.arange(0, SMALLEST_DOT)[:, None]
     product = tl.zeros((ROWS, SMALLEST_DOT), tl.float32)
@@ -338,6 +384,7 @@ def find_right(
     COLUMNS: tl.constexpr,
 ) -> None:
     """Do the second half, on a band. Each program reads all of ``left``, and so can orthonormalize it."""
+    height, width = _hint_sides(height, width)
     columns = tl.program_id(1) * COLUMNS + tl.arange(0, COLUMNS)
     product = tl.zeros((SMALLEST_DOT, COLUMNS), tl.float32)
     gram = tl.zeros((SMALLEST_DOT, SMALLEST_DOT), tl.float32)
@@ -370,6 +417,7 @@ def send_right(
     """Orthonormalize a whole tile's right factor into ``basis``, and send it. ``inverse_gram @ projector``
     then maps a row to its least-squares coefficients for what was sent.
     """
+    height, width = _hint_sides(height, width)
     offset = tl.program_id(0).to(tl.int64) * message_bytes
     gram = tl.zeros((SMALLEST_DOT, SMALLEST_DOT), tl.float32)
     for start in range(0, width, COLUMNS):
@@ -417,6 +465,7 @@ def send_left(
     COLUMNS: tl.constexpr,
 ) -> None:
     """Send a strip's left factor, subtract the factors' product, and store the rows' mean magnitudes."""
+    height, width = _hint_sides(height, width)
     units += tl.program_id(0).to(tl.int64) * message_bytes
     words += tl.program_id(0).to(tl.int64) * message_bytes
     top = tl.program_id(1) * ROWS
@@ -435,7 +484,7 @@ def send_left(
     magnitudes = tl.zeros((ROWS, COLUMNS), tl.float32)
     for start in range(0, width, COLUMNS):
         columns = start + tl.arange(0, COLUMNS)
-        right, column_units = _receive_factor(units, words, height + columns, lines, lines, rank)
+        right, column_units = _receive_factor(units, words, height + start, lines, lines, rank, COLUMNS)
         rest = _load_block(residual, rows, columns, height, width)
         rest -= _multiply_factors(left, row_units, right, column_units)
         _store_block(residual, rows, columns, height, width, rest)
@@ -461,6 +510,7 @@ def send_rows(
     COLUMNS: tl.constexpr,
 ) -> None:
     """Send and subtract a band's scaled signs of the rows that have the turn."""
+    height, width = _hint_sides(height, width)
     offset = tl.program_id(0).to(tl.int64) * message_bytes
     is_first_band = tl.program_id(1) == 0
     tl.store((message + offset).to(tl.pointer_type(tl.int32)), first, is_first_band)
@@ -508,6 +558,7 @@ def measure_rows(
     COLUMNS: tl.constexpr,
 ) -> None:
     """Store the mean magnitudes of a strip's rows."""
+    height, width = _hint_sides(height, width)
     rows = tl.program_id(1) * ROWS + tl.arange(0, ROWS)
     magnitudes = tl.zeros((ROWS, COLUMNS), tl.float32)
     for start in range(0, width, COLUMNS):
@@ -526,8 +577,9 @@ def send_signs(
     COLUMNS: tl.constexpr,
 ) -> None:
     """Write a band of the second message of ``split``."""
+    height, width = _hint_sides(height, width)
     eighth = height // 8
-    signs += tl.program_id(0).to(tl.int64) * (2 * (height + width) + eighth * width)
+    signs = _find_signs(signs, height, width)
     columns = tl.program_id(1) * COLUMNS + tl.arange(0, COLUMNS)
     sums = tl.zeros((ROWS, COLUMNS), tl.float32)
     counts = tl.zeros((ROWS,), tl.float32)
@@ -562,21 +614,27 @@ def add_signs(
     COLUMNS: tl.constexpr,
 ) -> None:
     """Add a multiple of the second message of ``split`` to a strip."""
+    height, width = _hint_sides(height, width)
     rows = tl.program_id(1) * ROWS + tl.arange(0, ROWS)
     for start in range(0, width, COLUMNS):
         columns = start + tl.arange(0, COLUMNS)
         total = _load_block(residual, rows, columns, height, width)
-        total += weight * _decode_signs(signs, rows, columns, height, width)
+        total += _decode_signs(signs, True, weight, rows, columns, height, width)
         _store_block(residual, rows, columns, height, width, total)
 
 
 @_kernel
 def decode_block(
-    values: tl.tensor,
+    packed: tl.tensor,
     table: tl.tensor,
     addresses: tl.tensor,
-    messages: tl.tuple,
-    signs: tl.tuple,
+    form: tl.tensor,
+    first: tl.tensor,
+    second: tl.tensor,
+    senders: tl.tensor,
+    signs: tl.tensor,
+    second_signs: tl.tensor,
+    has_signs: tl.tensor,
     checksum: tl.tensor,
     column_scales_at: tl.tensor,
     bits_at: tl.tensor,
@@ -589,37 +647,47 @@ def decode_block(
     width: tl.tensor,
     weight: tl.tensor,
     factor: tl.tensor,
-    ALIGNED: tl.constexpr,
     ROWS: tl.constexpr,
     COLUMNS: tl.constexpr,
 ) -> None:
     """Write a block of the senders' sum, times ``weight`` and ``factor``. It adds in the twin's order."""
+    height, width = _hint_sides(height, width)
+    view = locate(packed, table, addresses, form, height, width)
     offset = tl.program_id(0).to(tl.int64) * message_bytes
-    rows = tl.program_id(1) * ROWS + tl.arange(0, ROWS)
-    columns = tl.program_id(2) * COLUMNS + tl.arange(0, COLUMNS)
+    top = tl.program_id(1) * ROWS
+    left_edge = tl.program_id(2) * COLUMNS
+    rows = top + tl.arange(0, ROWS)
+    columns = left_edge + tl.arange(0, COLUMNS)
     lines = height + width
+    first += offset
+    second += offset
+    # These are loaded early, since the addresses of other loads depend on them.
+    first_turn = tl.load(first.to(tl.pointer_type(tl.int32)))
+    second_turn = tl.load(second.to(tl.pointer_type(tl.int32)))
     total = tl.zeros((ROWS, COLUMNS), tl.float32)
-    for sender in tl.static_range(len(messages)):
-        units = messages[sender] + offset + units_at
-        words = messages[sender] + offset + words_at
-        left, row_units = _receive_factor(units, words, rows, height, lines, rank)
-        right, column_units = _receive_factor(units, words, height + columns, lines, lines, rank)
+    for sender in range(0, senders, 1):
+        message = tl.where(sender == 0, first, second)
+        units = message + units_at
+        words = message + words_at
+        left, row_units = _receive_factor(units, words, top, height, lines, rank, ROWS)
+        right, column_units = _receive_factor(units, words, height + left_edge, lines, lines, rank, COLUMNS)
         total += _multiply_factors(left, row_units, right, column_units)
-    for sender in tl.static_range(len(messages)):
-        message = messages[sender] + offset
-        since_first = (rows + height - tl.load(message.to(tl.pointer_type(tl.int32)))) % height
+    octets = left_edge // 8 + tl.arange(0, COLUMNS // 8)[None, :]
+    for sender in range(0, senders, 1):
+        message = tl.where(sender == 0, first, second)
+        since_first = (rows + height - tl.where(sender == 0, first_turn, second_turn)) % height
         turns = since_first // period
         has_turn = (since_first % period == 0) & (rows < height)
         of_rows = tl.where(has_turn, load_scales(message, 2 + turns, has_turn), 0.0)
-        flag_overflow(checksum, of_rows)
         of_columns = load_powers(message + column_scales_at + columns, columns < width)
-        octets = message + bits_at + turns[:, None] * (width // 8) + columns[None, :] // 8
-        packed = tl.load(octets, has_turn[:, None] & (columns < width)[None, :], other=0).to(tl.int32)
-        is_positive = (packed >> (columns % 8)[None, :]) & 1 == 1
+        pointers = message + bits_at + turns[:, None] * (width // 8) + octets
+        bits = tl.load(pointers, has_turn[:, None] & (octets < width // 8), other=0).to(tl.int32)
+        is_positive = tl.reshape(bits[:, :, None] & (1 << tl.arange(0, 8)), (ROWS, COLUMNS)) != 0
         total += tl.where(is_positive, of_rows[:, None], -of_rows[:, None]) * of_columns[None, :]
+        flag_overflow(checksum, of_rows)
     if signs is not None:
-        for sender in tl.static_range(len(signs)):
-            is_applied = tl.load(messages[sender] + offset + message_bytes - 1).to(tl.float32)
-            total += is_applied * _decode_signs(signs[sender], rows, columns, height, width)
-    pointers, is_inside = locate(values, table, addresses, rows, columns, height, width, ALIGNED)
-    tl.store(pointers, total * weight * factor, is_inside)
+        for sender in range(0, senders * has_signs, 1):
+            is_applied = tl.load(tl.where(sender == 0, first, second) + message_bytes - 1)
+            sent = tl.where(sender == 0, signs, second_signs)
+            total += _decode_signs(sent, True, is_applied.to(tl.float32), rows, columns, height, width)
+    store_gradient(view, rows, columns, total * weight * factor)

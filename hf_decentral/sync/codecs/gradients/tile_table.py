@@ -12,15 +12,21 @@ from torch import Tensor
 from hf_decentral.sync.codecs.gradients.narrow_format import NarrowFormat
 from hf_decentral.sync.codecs.gradients.tiles import GradientChunk
 
-_DTYPES = torch.float32, torch.bfloat16, torch.float16
-_ALIGNMENT = 16
+DTYPES = torch.float32, torch.bfloat16, torch.float16
+ALIGNMENT = 16
+_MOST_ELEMENTS = 1 << 30  # of a chunk's part of a gradient, since the offsets inside a tile have 32 bits
+# The bits of ``Tiles.form``.
+HAS_TABLE = 1
+IS_ALIGNED = 2
+IS_HALF = 4
+IS_BFLOAT16 = 8
 
 
 class Tiles(NamedTuple):
     """A kernel's arguments for some tiles.
 
     Attributes:
-        tensors: the gradients, or without a table one tensor ``[tiles, height, width]``.
+        tensors: the gradients, or without a table one float32 tensor ``[tiles, height, width]``.
         table: see :class:`TileTable`.
         addresses: those of the gradients, on their device.
         is_aligned: whether 16 divides each address, and each width of a matrix or tile.
@@ -34,12 +40,25 @@ class Tiles(NamedTuple):
     @staticmethod
     def of(tiles: Tensor | Tiles) -> Tiles:
         """Return packed or located tiles as this class."""
-        return Tiles([tiles.contiguous()]) if isinstance(tiles, Tensor) else tiles
+        if isinstance(tiles, Tiles):
+            return tiles
+        packed = tiles.float().contiguous()
+        is_aligned = packed.shape[2] % ALIGNMENT == 0 and packed.data_ptr() % ALIGNMENT == 0
+        return Tiles([packed], is_aligned=is_aligned)
 
     @property
-    def arguments(self) -> tuple[Tensor, Tensor | None, Tensor | None]:
-        """The first arguments of ``kernel_parts.locate``."""
-        return self.tensors[0], self.table, self.addresses
+    def form(self) -> int:
+        """How the elements are stored. It is an ordinary argument, so one compiled kernel reads them all."""
+        form = 0
+        if self.table is not None:
+            form |= HAS_TABLE
+        if self.is_aligned:
+            form |= IS_ALIGNED
+        if self.tensors[0].dtype != torch.float32:
+            form |= IS_HALF
+        if self.tensors[0].dtype == torch.bfloat16:
+            form |= IS_BFLOAT16
+        return form
 
 
 class TileTable:
@@ -65,8 +84,10 @@ class TileTable:
         self._table = torch.tensor(rows, dtype=torch.int64, device=device)
         self._parts = chunk.parts
         self._is_readable = not chunk.transposes_tall or isinstance(chunk.format, NarrowFormat)
+        if any(part.height * part.width > _MOST_ELEMENTS for part in chunk.parts):
+            self._is_readable = False
         widths = width, *(part.width for part in chunk.parts)
-        self._has_aligned_widths = not any(x % _ALIGNMENT for x in widths)
+        self._has_aligned_widths = not any(x % ALIGNMENT for x in widths)
         # Each stream has its own copy of the addresses, so none waits for another to make or to free it.
         self._copies: dict[torch.Stream | None, tuple[list[int], Tensor]] = {}
 
@@ -81,10 +102,10 @@ class TileTable:
             is_plain = type(x) is Tensor and x.is_contiguous()
             if not (is_plain and is_long_enough and (x.dtype, x.device) == (dtype, device)):
                 return None
-        if dtype not in _DTYPES or not self._is_readable:
+        if dtype not in DTYPES or not self._is_readable:
             return None
         addresses = [x.data_ptr() for x in tensors]
-        is_aligned = self._has_aligned_widths and not any(address % _ALIGNMENT for address in addresses)
+        is_aligned = self._has_aligned_widths and not any(address % ALIGNMENT for address in addresses)
         return Tiles(tensors, self._table, self._copy_to_device(addresses), is_aligned)
 
     def _copy_to_device(self, addresses: list[int]) -> Tensor:

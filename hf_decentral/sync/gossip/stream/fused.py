@@ -185,10 +185,10 @@ def _passes_check(device: torch.device, dtype: torch.dtype, has_factors: bool, i
 
 
 def _matches_twin(device: torch.device, dtype: torch.dtype, has_factors: bool, is_owner: bool) -> bool:
-    """Send a tall and a wide matrix. Return whether the error is about as small as the twin's, and the
-    messages decode to the twin's bits.
+    """Send a tall matrix, and a wide one whose rows are aligned. Return whether the error is about as small
+    as the twin's, and the messages decode to the twin's bits.
     """
-    fragment = [Chunk(0, 0, 67, 45, 9 * has_factors), Chunk(0, 0, 37, 70, 5 * has_factors)]
+    fragment = [Chunk(0, 0, 67, 45, 9 * has_factors), Chunk(0, 0, 37, 80, 5 * has_factors)]
     generator = torch.Generator(device).manual_seed(0)
     draw = partial(torch.randn, generator=generator, dtype=torch.float32, device=device)
     weights = [(draw(chunk.rows, 3) @ draw(3, chunk.columns)).to(dtype) for chunk in fragment]

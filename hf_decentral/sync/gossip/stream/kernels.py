@@ -21,7 +21,10 @@ from hf_decentral.sync.codecs import factors
 from hf_decentral.sync.codecs.gradients import low_bit
 from hf_decentral.sync.codecs.gradients.kernel_parts import (
     MOST_PROGRAMS,
+    allow_all_registers,
     load_scales,
+    point_to,
+    round_down,
     round_to_bf16,
     store_scales,
 )
@@ -39,10 +42,8 @@ _WEIGHTS, _VALUES, _PLACE, _START, _BYTES, _PARAMETER, _HEIGHT, _WIDTH, _RANK, _
 _LONG = tl.constexpr(64)
 _SHORT = tl.constexpr(32)
 _BLOCK = tl.constexpr(512)  # no fewer than a program's threads, or several would update one element
+_ALIGNMENT = tl.constexpr(16)
 _NORM_PROGRAMS = 128  # for one sample at most
-# With fused multiply-adds, the shared model would differ from that of a worker without Triton.
-# Without a limit of registers, the assembler spills a few to stay below one of its own.
-_COMPILER_OPTIONS = {"num_warps": 8, "enable_fp_fusion": False, "maxnreg": 255}
 
 
 class Batch:
@@ -143,11 +144,13 @@ class Batch:
             factors: those of each message's payloads, ``[machines, chunks of the fragment]``.
         """
         sizes = len(messages), messages.stride(0), factors.stride(0)
-        self._launch(add_messages, self._tiles, messages, factors, reply, *sizes, feedback, self._has_factors)
+        self._launch(
+            add_messages, self._tiles, messages, factors, reply, *sizes, float(feedback), self._has_factors
+        )
 
     def _launch(self, kernel: Any, programs: int, *arguments: Any) -> None:
         with torch.cuda.device_of(self._table):  # type: ignore[no-untyped-call]
-            kernel[programs, len(self._chunks)](self._table, *arguments, **_COMPILER_OPTIONS)
+            kernel[programs, len(self._chunks)](self._table, *arguments, **_choose_options())
 
 
 def measure_norms(samples: Sequence[tuple[Tensor, int, int, int]]) -> Tensor:
@@ -162,9 +165,15 @@ def measure_norms(samples: Sequence[tuple[Tensor, int, int, int]]) -> Tensor:
         rows = [(k, x.data_ptr(), *form) for k, (x, *form) in enumerate(samples) if x.dtype == dtype]
         for table in torch.split(_upload_once(tuple(rows), device), MOST_PROGRAMS):
             with torch.cuda.device_of(table):  # type: ignore[no-untyped-call]
-                measure_samples[programs, len(table)](table, parts, _DTYPES[dtype], **_COMPILER_OPTIONS)
+                measure_samples[programs, len(table)](table, parts, _DTYPES[dtype], **_choose_options())
     norms: Tensor = torch.linalg.vector_norm(parts, dim=1)
     return norms
+
+
+def _choose_options() -> dict[str, int]:
+    """Return the compiler's options for the current GPU."""
+    # With fused multiply-adds, the shared model would differ from that of a worker without Triton.
+    return {"num_warps": 8, "enable_fp_fusion": False, **allow_all_registers()}
 
 
 def _count(elements: int, block: tl.constexpr) -> int:
@@ -193,22 +202,41 @@ def _read_shape(table: tl.tensor) -> tuple[tl.tensor, tl.tensor]:
 
 
 @triton.jit
+def _is_aligned(table: tl.tensor, length: tl.tensor) -> tl.tensor:
+    """Return whether a thread may move 16 bytes at once along runs of this length. A launch has chunks of
+    both kinds, so kernels branch on it.
+    """
+    return (_read(table, _WEIGHTS) | _read(table, _VALUES) | length) % _ALIGNMENT == 0
+
+
+@triton.jit
+def _find_elements(
+    table: tl.tensor, rows: tl.tensor, columns: tl.tensor, ALIGNMENT: tl.constexpr
+) -> tl.tuple:
+    """Return the offsets of a tile's elements, and a mask of those inside the chunk."""
+    height, width = _read_shape(table)
+    width = round_down(width, ALIGNMENT)
+    return rows[:, None] * width + columns[None, :], (rows < height)[:, None] & (columns < width)[None, :]
+
+
+@triton.jit
 def _subtract(
-    weights: tl.tensor, values: tl.tensor, offsets: tl.tensor, mask: tl.tensor, DTYPE: tl.constexpr
+    table: tl.tensor, offsets: tl.tensor, mask: tl.tensor, DTYPE: tl.constexpr, ALIGNMENT: tl.constexpr
 ) -> tl.tensor:
-    """Return the weights minus the values at these two addresses, and 0 outside the mask."""
-    x = tl.load(weights.to(tl.pointer_type(DTYPE)) + offsets, mask, other=0.0).to(tl.float32)
+    """Return some weights minus their values, and 0 outside the mask."""
+    values = _read(table, _VALUES)
+    x = tl.load(point_to(_read(table, _WEIGHTS), DTYPE, ALIGNMENT) + offsets, mask, other=0.0).to(tl.float32)
     has_value = tl.where(values != 0, mask, False)
-    z = tl.load(values.to(tl.pointer_type(tl.float32)) + offsets, has_value, other=0.0)
+    z = tl.load(point_to(values, tl.float32, ALIGNMENT) + offsets, has_value, other=0.0)
     return tl.where(x == z, 0.0, x - z)  # inf - inf is NaN, as in a mask that is a parameter
 
 
 @triton.jit
-def _load_tile(table: tl.tensor, rows: tl.tensor, columns: tl.tensor, DTYPE: tl.constexpr) -> tl.tensor:
-    height, width = _read_shape(table)
-    is_inside = (rows < height)[:, None] & (columns < width)[None, :]
-    offsets = rows[:, None] * width + columns[None, :]
-    return _subtract(_read(table, _WEIGHTS), _read(table, _VALUES), offsets, is_inside, DTYPE)
+def _load_tile(
+    table: tl.tensor, rows: tl.tensor, columns: tl.tensor, DTYPE: tl.constexpr, ALIGNMENT: tl.constexpr = 1
+) -> tl.tensor:
+    offsets, is_inside = _find_elements(table, rows, columns, ALIGNMENT)
+    return _subtract(table, offsets, is_inside, DTYPE, ALIGNMENT)
 
 
 # ---- signs ----
@@ -220,10 +248,19 @@ def measure_rows(table: tl.tensor, message: tl.tensor, DTYPE: tl.constexpr) -> N
     height, width = _read_shape(table)
     if tl.program_id(0) * _SHORT >= height:
         return
+    if _is_aligned(table, width):
+        _measure_rows(table, message, DTYPE, _ALIGNMENT)
+    else:
+        _measure_rows(table, message, DTYPE, 1)
+
+
+@triton.jit
+def _measure_rows(table: tl.tensor, message: tl.tensor, DTYPE: tl.constexpr, ALIGNMENT: tl.constexpr) -> None:
+    height, width = _read_shape(table)
     rows = tl.program_id(0) * _SHORT + tl.arange(0, _SHORT)
     sums = tl.zeros((_SHORT, _LONG), tl.float32)
     for first in range(0, width, _LONG):
-        sums += tl.abs(_load_tile(table, rows, first + tl.arange(0, _LONG), DTYPE))
+        sums += tl.abs(_load_tile(table, rows, first + tl.arange(0, _LONG), DTYPE, ALIGNMENT))
     means = tl.sum(sums, 1) / width
     store_scales(
         message + _read(table, _START), rows, tl.where(means <= _SMALLEST_ROW, 0.0, means), rows < height
@@ -233,9 +270,20 @@ def measure_rows(table: tl.tensor, message: tl.tensor, DTYPE: tl.constexpr) -> N
 @triton.jit
 def measure_columns(table: tl.tensor, message: tl.tensor, DTYPE: tl.constexpr) -> None:
     """Write the scales of a strip of columns: their mean ratios to the scales of rows that are not zero."""
-    height, width = _read_shape(table)
+    _, width = _read_shape(table)
     if (tl.program_id(0) * _SHORT >= width) | (_read(table, _HAS_COLUMN_SCALES) == 0):
         return
+    if _is_aligned(table, width):
+        _measure_columns(table, message, DTYPE, _ALIGNMENT)
+    else:
+        _measure_columns(table, message, DTYPE, 1)
+
+
+@triton.jit
+def _measure_columns(
+    table: tl.tensor, message: tl.tensor, DTYPE: tl.constexpr, ALIGNMENT: tl.constexpr
+) -> None:
+    height, width = _read_shape(table)
     message += _read(table, _START)
     columns = tl.program_id(0) * _SHORT + tl.arange(0, _SHORT)
     sums = tl.zeros((_LONG, _SHORT), tl.float32)
@@ -244,7 +292,7 @@ def measure_columns(table: tl.tensor, message: tl.tensor, DTYPE: tl.constexpr) -
         rows = first + tl.arange(0, _LONG)
         scales = load_scales(message, rows, rows < height)
         inverses = tl.where((scales != 0) & (rows < height), 1 / scales, 0.0)
-        sums += tl.abs(_load_tile(table, rows, columns, DTYPE)) * inverses[:, None]
+        sums += tl.abs(_load_tile(table, rows, columns, DTYPE, ALIGNMENT)) * inverses[:, None]
         counts += scales * inverses  # so a scale that is not finite spreads to all columns
     count = tl.sum(counts)
     means = tl.where(width == 1, 1.0, tl.sum(sums, 0) / tl.where(count < 1, 1.0, count))
@@ -267,17 +315,21 @@ def pack_signs(table: tl.tensor, message: tl.tensor, DTYPE: tl.constexpr) -> Non
     places = tl.program_id(0) * _BLOCK + tl.arange(0, _BLOCK)
     bits = tl.arange(0, 8)[None, :]
     offsets = 8 * places[:, None] + bits
-    is_inside = offsets < height * width
-    difference = _subtract(_read(table, _WEIGHTS), _read(table, _VALUES), offsets, is_inside, DTYPE)
-    packed = tl.sum((is_inside & (difference >= 0)).to(tl.int32) << bits, 1)
+    numel = height * width
+    if _is_aligned(table, numel):
+        difference = _subtract(table, offsets, offsets < round_down(numel, _ALIGNMENT), DTYPE, _ALIGNMENT)
+    else:
+        difference = _subtract(table, offsets, offsets < numel, DTYPE, 1)
+    packed = tl.sum(((offsets < numel) & (difference >= 0)).to(tl.int32) << bits, 1)
     tl.store(message + _read(table, _START) + skipped + places, packed.to(tl.uint8), places < size)
 
 
 @triton.jit
-def _decode_signs(table: tl.tensor, payload: tl.tensor, rows: tl.tensor, columns: tl.tensor) -> tl.tensor:
+def _decode_signs(
+    table: tl.tensor, payload: tl.tensor, rows: tl.tensor, columns: tl.tensor, ALIGNMENT: tl.constexpr
+) -> tl.tensor:
     height, width = _read_shape(table)
-    offsets = rows[:, None] * width + columns[None, :]
-    is_inside = (rows < height)[:, None] & (columns < width)[None, :]
+    offsets, is_inside = _find_elements(table, rows, columns, ALIGNMENT)
     packed = tl.load(payload + _count_scale_bytes(table) + (offsets >> 3), is_inside, other=0).to(tl.int32)
     signs = tl.where((packed >> (offsets & 7)) & 1 == 1, 1.0, -1.0)
     has_scale = columns < width * _read(table, _HAS_COLUMN_SCALES)
@@ -288,7 +340,7 @@ def _decode_signs(table: tl.tensor, payload: tl.tensor, rows: tl.tensor, columns
 # ---- factors ----
 
 
-@triton.jit(do_not_specialize=["chunk_stride", "rank_stride", "ranks", "length", "is_long"])
+@triton.jit(do_not_specialize=["factor", "chunk_stride", "rank_stride", "ranks", "length", "is_long"])
 def multiply_factor(
     table: tl.tensor,
     factor: tl.tensor,
@@ -428,13 +480,12 @@ def _decode_factors(table: tl.tensor, payload: tl.tensor, rows: tl.tensor, colum
 
 
 @triton.jit
-def _locate_tile(table: tl.tensor) -> tuple[tl.tensor, tl.tensor, tl.tensor, tl.tensor]:
-    """Return this program's rows and columns, and its elements' offsets and mask."""
-    height, width = _read_shape(table)
+def _locate_tile(table: tl.tensor) -> tuple[tl.tensor, tl.tensor]:
+    """Return this program's rows and columns."""
+    _, width = _read_shape(table)
     rows = tl.program_id(0) // tl.cdiv(width, _LONG) * _SHORT + tl.arange(0, _SHORT)
     columns = tl.program_id(0) % tl.cdiv(width, _LONG) * _LONG + tl.arange(0, _LONG)
-    is_inside = (rows < height)[:, None] & (columns < width)[None, :]
-    return rows, columns, rows[:, None] * width + columns[None, :], is_inside
+    return rows, columns
 
 
 @triton.jit
@@ -445,16 +496,51 @@ def _has_tile(table: tl.tensor) -> tl.tensor:
 
 @triton.jit
 def _decode(
-    table: tl.tensor, message: tl.tensor, rows: tl.tensor, columns: tl.tensor, HAS_FACTORS: tl.constexpr
+    table: tl.tensor,
+    message: tl.tensor,
+    rows: tl.tensor,
+    columns: tl.tensor,
+    HAS_FACTORS: tl.constexpr,
+    ALIGNMENT: tl.constexpr = 1,
 ) -> tl.tensor:
     if HAS_FACTORS:
         tile = _decode_factors(table, message + _read(table, _START), rows, columns)
     else:
-        tile = _decode_signs(table, message + _read(table, _START), rows, columns)
+        tile = _decode_signs(table, message + _read(table, _START), rows, columns, ALIGNMENT)
     return tile
 
 
-@triton.jit(do_not_specialize=["own", "other", "is_reply"])
+@triton.jit
+def _apply_tile(
+    table: tl.tensor,
+    arguments: tl.tuple,
+    HAS_FACTORS: tl.constexpr,
+    DTYPE: tl.constexpr,
+    ALIGNMENT: tl.constexpr,
+) -> tl.tensor:
+    """Do the work of ``apply_messages``, and return the sum of the mean's squares."""
+    own, other, own_share, other_share, is_reply, edited = arguments
+    rows, columns = _locate_tile(table)
+    offsets, is_inside = _find_elements(table, rows, columns, ALIGNMENT)
+    values = point_to(_read(table, _VALUES), tl.float32, ALIGNMENT) + offsets
+    weights = point_to(_read(table, _WEIGHTS), DTYPE, ALIGNMENT) + offsets
+    z = tl.load(values, is_inside)
+    x = tl.load(weights, is_inside).to(tl.float32)
+    is_pruned = (x == 0) & (tl.load(edited + _read(table, _PARAMETER)) != 0)
+
+    sent = _decode(table, own, rows, columns, HAS_FACTORS, ALIGNMENT)
+    received = _decode(table, other, rows, columns, HAS_FACTORS, ALIGNMENT)
+    mean = sent * own_share + received * other_share
+    mean = tl.where(is_reply != 0, received, tl.where(mean == 0, 0.0, mean))  # the twin adds to +0
+    x += tl.where(is_pruned, 0.0, mean - sent)
+    if tl.bfloat16 == DTYPE:
+        x = round_to_bf16(x)
+    tl.store(values, z + mean, is_inside)
+    tl.store(weights, x, is_inside)
+    return tl.sum(tl.where(is_inside, mean * mean, 0.0))
+
+
+@triton.jit(do_not_specialize=["own", "other", "is_reply", "edited"])
 def apply_messages(
     table: tl.tensor,
     own: tl.tensor,
@@ -470,26 +556,15 @@ def apply_messages(
     """Update a tile of the shared model and of the weights, as ``SharedModel.apply`` does."""
     square = 0.0
     if _has_tile(table):
-        rows, columns, offsets, is_inside = _locate_tile(table)
-        sent = _decode(table, own, rows, columns, HAS_FACTORS)
-        received = _decode(table, other, rows, columns, HAS_FACTORS)
-        mean = sent * own_share + received * other_share
-        mean = tl.where(is_reply != 0, received, tl.where(mean == 0, 0.0, mean))  # the twin adds to +0
-        values = _read(table, _VALUES).to(tl.pointer_type(tl.float32)) + offsets
-        tl.store(values, tl.load(values, is_inside) + mean, is_inside)
-
-        weights = _read(table, _WEIGHTS).to(tl.pointer_type(DTYPE)) + offsets
-        x = tl.load(weights, is_inside).to(tl.float32)
-        is_pruned = (x == 0) & (tl.load(edited + _read(table, _PARAMETER)) != 0)
-        x += tl.where(is_pruned, 0.0, mean - sent)
-        if tl.bfloat16 == DTYPE:
-            x = round_to_bf16(x)
-        tl.store(weights, x, is_inside)
-        square = tl.sum(tl.where(is_inside, mean * mean, 0.0))
+        arguments = own, other, own_share, other_share, is_reply, edited
+        if _is_aligned(table, _read(table, _WIDTH)):
+            square = _apply_tile(table, arguments, HAS_FACTORS, DTYPE, _ALIGNMENT)
+        else:
+            square = _apply_tile(table, arguments, HAS_FACTORS, DTYPE, 1)
     tl.store(squares + tl.program_id(1).to(tl.int64) * tl.num_programs(0) + tl.program_id(0), square)
 
 
-@triton.jit(do_not_specialize=["messages", "reply", "machines", "message_stride", "factor_stride"])
+@triton.jit(do_not_specialize=["messages", "factors", "reply", "machines", "message_stride", "factor_stride"])
 def add_messages(
     table: tl.tensor,
     messages: tl.tensor,
@@ -503,7 +578,8 @@ def add_messages(
 ) -> None:
     """Write a tile of an owner's sum; see ``Batch.add_messages``."""
     if _has_tile(table):
-        rows, columns, offsets, is_inside = _locate_tile(table)
+        rows, columns = _locate_tile(table)
+        offsets, is_inside = _find_elements(table, rows, columns, 1)
         total = tl.load(_read(table, _VALUES).to(tl.pointer_type(tl.float32)) + offsets, is_inside) * feedback
         for machine in range(0, machines, 1):
             factor = tl.load(factors + machine * factor_stride + _read(table, _PLACE))
