@@ -162,7 +162,8 @@ def _receive_factor(
     pairs = start // 2 + tl.arange(0, COUNT // 2)[None, :]
     is_inside = (directions < rank) & (pairs < end // 2)
     both = tl.load(words + directions * (length // 2) + pairs, is_inside, other=0x88).to(tl.int32)
-    integers = tl.reshape(tl.join(both & 15, both >> 4), (SMALLEST_DOT, COUNT)) - 8
+    halves = (both[:, :, None] >> 4 * tl.arange(0, 2)) & 15  # tl.join would spoil the product in Triton 3.6
+    integers = tl.reshape(halves, (SMALLEST_DOT, COUNT)) - 8
     lines = start + tl.arange(0, COUNT)
     return integers.to(tl.float32), load_powers(units + lines, lines < end)
 

@@ -530,8 +530,11 @@ def _apply_tile(
 
     sent = _decode(table, own, rows, columns, HAS_FACTORS, ALIGNMENT)
     received = _decode(table, other, rows, columns, HAS_FACTORS, ALIGNMENT)
-    mean = sent * own_share + received * other_share
-    mean = tl.where(is_reply != 0, received, tl.where(mean == 0, 0.0, mean))  # the twin adds to +0
+    own_part = sent * own_share
+    other_part = received * other_share
+    # The twin adds to +0. This also keeps Blackwell's assembler from fusing a product with the sum.
+    mean = tl.where(own_part == 0, 0.0, own_part) + tl.where(other_part == 0, 0.0, other_part)
+    mean = tl.where(is_reply != 0, received, mean)
     x += tl.where(is_pruned, 0.0, mean - sent)
     if tl.bfloat16 == DTYPE:
         x = round_to_bf16(x)
