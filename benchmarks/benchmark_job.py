@@ -102,7 +102,6 @@ class Result(NamedTuple):
     job_seconds: float | None = None  # from train() to the saved adapter
     command_seconds: float | None = None  # from the command to its exit
     eval_loss: float | None = None
-    estimates: Sequence[float] = ()  # the speed-ups that the run printed: early, and in its report
     start_seconds: float | None = None  # from the command to train()
     step_megabytes: float | None = None  # sent by the first machine, with all headers
     step_ends: Sequence[float] = ()  # in seconds since the command
@@ -112,10 +111,8 @@ class Result(NamedTuple):
         """Read a run's figures, given the bytes sent until the end of each step, and the steps to time."""
         began, ends = output.find_times("Training ")[0], output.find_times(STEP_LINE)
         before, last = steps[0] - 2, steps[-1] - 1  # steps count from 1
-        estimates = re.findall(r"([\d.]+) times as fast as this machine alone", output.text)
         result = cls(
             step_seconds=(ends[last] - ends[before]) / len(steps),
-            estimates=list(map(float, estimates)),
             start_seconds=began,
             step_megabytes=(sent_bytes[last] - sent_bytes[before]) / len(steps) / 1e6,
             step_ends=ends,
@@ -148,8 +145,6 @@ class Result(NamedTuple):
             parts.append(f"validation loss {self.eval_loss:.4g}")
         elif self.start_seconds:
             parts.append(f"train() began after {self.start_seconds:.1f} s")
-        if self.estimates:
-            parts.append(f"its own estimates {self.estimates}")
         return ", ".join(parts)
 
 

@@ -55,7 +55,7 @@ class Run(NamedTuple):
         return self.sum_passes(lambda one: one["checksum"]).sum(0).tolist()
 
     def read_report(self, pattern: str) -> float | None:
-        """Return a number of the closing report, never one of the early estimate."""
+        """Return a number of the closing report, never one of the line on the first steps."""
         found = re.search(pattern, self.output.partition("train() took")[2])
         return float(found[1]) if found else None
 
@@ -79,7 +79,6 @@ class Run(NamedTuple):
             "step_parts": self.split_step()._asdict(),
             "train_loss": self.workers[0]["metrics"]["train_loss"],
             "eval_loss": self.workers[0]["metrics"]["eval_loss"],
-            "reported_gain": self.read_report(r"([\d.]+) times as fast as this machine alone"),
             "reported_waiting_percent": self.read_report(r"waiting (\d+)%"),
         }
         if alone:
@@ -109,14 +108,8 @@ def describe(figures: dict[str, Any]) -> str:
         f"link, encoding, optimizer and other programs {format_part('rest')}",
         f"training loss {figures['train_loss']:.4f}, validation loss {figures['eval_loss']:.4f}",
     ]
-    claims = []
-    if gain := figures["reported_gain"]:
-        error = f" ({gain / figures['job_gain'] - 1:+.0%} off)" if "job_gain" in figures else ""
-        claims.append(f"train() {gain:.2f} x{error}")
     if waiting := figures["reported_waiting_percent"]:
-        claims.append(f"waiting {waiting:.0f}%")
-    if claims:
-        lines.append(f"its report: {', '.join(claims)}")
+        lines.append(f"its report: waiting {waiting:.0f}%")
     if not figures.get("has_same_samples", True):
         lines.append("NOT COMPARABLE: its steps computed other samples than those of the script alone")
     return "\n    ".join(lines)

@@ -192,11 +192,8 @@ class ElasticRunRecord(RunRecord):
         self.unit_of_rank = [0]
         self._tally.remote_workers = frozenset()
 
-    def _get_machine_speed_and_world_size(self, handler: Any) -> tuple[float, int]:
-        return handler.config.workers, handler.config.workers * max(1, len(handler.slots))
-
     def end_step(self) -> None:
-        """End a step. The early comparison waits while this machine trains alone."""
+        """End a step. The line on the first steps waits while this machine trains alone."""
         handler = self.handler
         clock = self._tally.clock
         if clock and isinstance(handler, ElasticHandler) and len(handler.slots) == 1:
@@ -213,16 +210,7 @@ class ElasticRunRecord(RunRecord):
         seconds = tally.other_hosts_seconds | {slot: local_totals.compute_seconds}
         names = {k: describe_host(k) for k in range(self.settings.slots or 1)}
         note = f", on {names[slot]}" + ("" if read_launch_info().names else f" ({socket.gethostname()})")
-        return RunSummary(
-            "machine",
-            [[local_totals]],
-            seconds,
-            names,
-            self._state.link,
-            tally.faults,
-            note,
-            reporting_unit=slot,
-        )
+        return RunSummary("machine", [[local_totals]], seconds, names, self._state.link, tally.faults, note)
 
 
 class ElasticRunReport(RunReport):

@@ -55,11 +55,11 @@ class StepEnd:
     def _end_step(self, original: Method, *args: Any, **kwargs: Any) -> None:
         """Log, evaluate and save as due; then save and exit if a signal has arrived."""
         check_trainer_attributes(self._trainer, TRAINING_LOOP_ATTRIBUTES)
-        with self._trainer.plugin.report.time_part("logging"):
-            self._save_triggers.update_position_and_check_signal()
-            self._log_save_evaluate(original, *args, **kwargs)
-            self._write_progress_file()
-            self._save_triggers.exit_if_signalled()
+        self._trainer.plugin.report.record_global_step(self._trainer.state.global_step)
+        self._save_triggers.update_position_and_check_signal()
+        self._log_save_evaluate(original, *args, **kwargs)
+        self._write_progress_file()
+        self._save_triggers.exit_if_signalled()
 
     def _write_progress_file(self) -> None:
         state = self._trainer.state

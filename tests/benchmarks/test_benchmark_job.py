@@ -72,7 +72,7 @@ def test_figures_are_read_from_the_output_and_drawn_from_stored_files(benchmark,
     lines = [(20, "Training 5 parameters"), *((end, "{'loss': 1}") for end in (30, 33, 40))]
     output = benchmark.Output([*lines, (41, "{'eval_loss': '2.5', }"), (45, "💾 Model saved")], seconds=50)
     two = benchmark.Result.from_output(output, [9e6, 10e6, 15e6], range(2, 4), is_whole=True)
-    released = {"job_seconds": 90, "step_seconds": 9, "command_seconds": 100, "eval_loss": 2, "estimates": []}
+    released = {"job_seconds": 90, "step_seconds": 9, "command_seconds": 100, "eval_loss": 2}
     paths = [tmp_path / "one.json", tmp_path / "two.json"]
     paths[0].write_text(json.dumps({"sft": {benchmark.ALONE: released}}))
     paths[1].write_text(json.dumps({"sft": {"two": two._asdict(), "slow": benchmark.Result(36)._asdict()}}))

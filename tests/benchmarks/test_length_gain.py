@@ -77,17 +77,14 @@ def test_a_step_is_accounted_for_and_compared_with_the_closing_report():
         make_worker([4, 270, 70], [1, 3.2, 0.8], [8, 12, 16]),
         make_worker([5, 70, 270], [1, 0.8, 3.2], [8, 12, 16]),
     ]
-    output = (
-        "about 9.00 times as fast as this machine alone\n"
-        "train() took 16 s, about 1.50 times as fast as this machine alone.\n computing 50%, waiting 45%"
-    )
+    output = "a step takes 4 s (computing 10%, waiting 90%)\ntrain() took 16 s.\n computing 50%, waiting 45%"
     assert describe(Run(workers, 1, 20.0, output).summarize(ALONE)).split("\n    ") == [
         "step 4.00 s (1.00 x), train() 16.00 s (1.25 x), command 20.00 s (1.50 x)",
         "computing 2.00 s (50%), for 340 padded tokens in all",
         "waiting for unequal tokens 1.00 s (25%), for varying speed 0.20 s (5%)",
         "link, encoding, optimizer and other programs 0.80 s (20%)",
         "training loss 3.0000, validation loss 2.0000",
-        "its report: train() 1.50 x (+20% off), waiting 45%",
+        "its report: waiting 45%",
     ]
     assert "NOT COMPARABLE" in describe(Run(workers[:1], 1, 20.0, "").summarize(ALONE))
 

@@ -283,7 +283,7 @@ def test_a_compared_run_does_not_advise_another_method(tmp_path: Path):
     output = run_cli("demo", *flags, "--output-dir", tmp_path)
     assert output.returncode == 0, output.stdout + output.stderr
     log = (tmp_path / "allreduce" / "log.txt").read_text()
-    assert "training took" in log and "method=auto" not in log
+    assert "training took" in log and "decentral_method" not in log
 
 
 def test_the_runs_are_announced_and_their_bars_are_named_as_in_the_table(monkeypatch, capsys):

@@ -92,7 +92,7 @@ def test_the_guide_trains_on_two_nodes_of_two_workers(tmp_path):
     output = nodes[0].output
     assert "still waiting for node 1 (workers 2, 3)" in output and "still waiting" not in nodes[1].output
     assert output.count("writes no checkpoint when a machine fails") == 1
-    assert "2 workers of 2 processes on 2 machines" in output and output.count("best stock choice (DDP") == 2
+    assert "2 workers of 2 processes on 2 machines" in output and output.count("\n  gain ") == 1
     assert not re.search("same-batch|--ssh|--setup|hf-decentral launch|machine alone|leave it", output), (
         output
     )

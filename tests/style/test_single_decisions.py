@@ -64,6 +64,10 @@ def test_one_module_parses_yaml():
     assert parsers <= {"hf_decentral/utils/files.py"}
 
 
+def test_the_report_predicts_nothing_with_the_planner():
+    assert not [path for path in files_with("job.planner") if "plugin/report/" in path]
+
+
 @pytest.mark.processes
 def test_importing_the_trainer_loads_neither_planner_nor_lighthouse():
     program = """

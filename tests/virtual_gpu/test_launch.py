@@ -95,7 +95,7 @@ def test_one_and_two_gpus_train_alike_directly_and_through_ssh(machines):
     state = json.loads((machines.folders[0] / "out/checkpoint-6/trainer_state.json").read_text())
     assert state["log_history"][-1]["waited_seconds"] > 0  # on autograd's thread
     for output in (bar, printed):
-        assert "times as fast as this machine alone" in output
+        assert "train() took" in output and " each; computing " in output
         assert "'train_loss'" in output and "'sync_" not in output and "'waited_seconds'" not in output
 
     gossip = launch(machines, f"--topology ring {TRAIN} --optim accumadam --output_dir gossip")

@@ -24,7 +24,7 @@ from typing import NamedTuple
 from accelerate import Accelerator
 from torch import nn
 
-from hf_decentral.job.balance.costs import Load, StepShape
+from hf_decentral.job.balance.costs import StepShape
 from hf_decentral.job.balance.device import has_memory_for_second_pass
 from hf_decentral.job.balance.lengths.inputs import PaddingRule, count_tokens
 from hf_decentral.job.balance.policy import RebalancePolicy
@@ -153,11 +153,6 @@ class RowAgreement:
         sizes = step.micro_batch_sizes
         shares = self._handler.state.shares
         own = self.get_assignment(sizes)[self._worker]
-        cost = self._policy.costs.get(self._worker) if self._policy else None
-        fixed = cost.fixed if cost else 0.0
-        full = max(sizes)
-        whole = Load(len(sizes), sum(sizes) / full).count_full_passes(fixed)
-        shares.pass_sizes = [Load(1, rows.size / full).count_full_passes(fixed) / whole for rows in own]
         shares.equal_share_seconds = self._policy.equal_share_seconds if self._policy else None
         shares.has_fixed_speeds = self._policy is None
         tokens = [count_tokens(step.loaded[part]) for part in own]

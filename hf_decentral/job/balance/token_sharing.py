@@ -29,7 +29,7 @@ from hf_decentral.job.balance.shares import (
     list_whole_ranges,
 )
 from hf_decentral.sync.handlers.state import Shares
-from hf_decentral.sync.handlers.token_totals import TokenTotals
+from hf_decentral.sync.handlers.tally import TokenTotals
 from hf_decentral.utils.log import print_notice_once_per_terminal
 
 _FEWEST_STEPS = 6
@@ -212,15 +212,11 @@ class TokenSharing:
         if not (self._have_lengths_differed and all(own) and tokens.total()):
             return
         self._tokens.append(tokens)
-        cost = TokenCost(overhead=reports[self._worker].overhead)
         if len(reports) > 1 or self.plan:
-            stock = sum(batch.tokens for batch in self._batches) if self.plan else tokens.total()
-            alone = stock + batches * cost.overhead
-            shares.pass_sizes = [cost.predict_seconds([count]) / alone for count in own]
-            passes = sum(map(len, self.plan.values())) if self.plan else batches
             shares.pass_tokens.append(own)
-            shares.pass_overhead = cost.overhead
-            totals.add_step(stock, batches, tokens.total(), passes, cost.overhead)
+            shares.pass_overhead = reports[self._worker].overhead
+            totals.stock += sum(batch.tokens for batch in self._batches) if self.plan else tokens.total()
+            totals.computed += tokens.total()
         share = fmean(count for step in self._tokens for count in step.values())
         passes = max(1, batches // max(1, len(self._costs)))
         shares.equal_share_seconds = {

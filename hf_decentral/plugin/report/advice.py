@@ -1,20 +1,17 @@
-"""Find why a run gains little over one machine, and say what to change."""
+"""Find where a run's time goes, and say what to change. No advice promises a gain."""
 
 from __future__ import annotations
 
 from statistics import median
 
-from hf_decentral.plugin.report.fastest import WORTHWHILE
+from hf_decentral.plugin.report.gain import COMPARE
 from hf_decentral.plugin.report.summary import RunSummary
 from hf_decentral.sync.handlers.job_clock import JobTimes
 from hf_decentral.sync.transport.script_totals import script_collectives
 from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.utils.log import format_seconds
 
-_ONE_COMPUTER_NOTE = (
-    "no speedup is estimated, because all machines have the same host name and no link slows them; "
-    "try the job on separate machines"
-)
+_NOTABLE_SHARE = 0.2  # a smaller part of the time gets no advice
 _ACCUMULATE = "try more gradient accumulation"
 # Each part's name in the report, and what to do if it costs the most.
 _PARTS = {
@@ -24,11 +21,8 @@ _PARTS = {
     "collectives": ("the script's collectives", "gather metrics once a log line, and log less often"),
     "evaluation": ("evaluation", "evaluate less often"),
     "checkpoints": ("checkpoints", "save less often"),
-    "start": ("the start", "a longer job gains more"),
-    "last_wait": (
-        "the end",
-        "the machines wait for each other's weights only once, so a longer job gains more",
-    ),
+    "start": ("the start", "a longer job hardly notices it"),
+    "last_wait": ("the end", "the machines wait for each other's weights only once in a job"),
 }
 _DISPATCH = (
     "sending batches",
@@ -44,28 +38,25 @@ def _get_name_and_advice(part: str) -> tuple[str, str]:
 
 def describe_parts(times: JobTimes) -> str:
     """List the parts that took a noticeable share of the time."""
-    shares = {_get_name_and_advice(part)[0]: times.spent[part] / sum(times.spent.values()) for part in _PARTS}
+    shares = {_get_name_and_advice(part)[0]: times[part] / times.total for part in _PARTS}
     return ", ".join(f"{name} {share:.0%}" for name, share in shares.items() if share > 0.005)
 
 
-def explain_small_gain(times: JobTimes, waits: list[tuple[float, str]]) -> str:
-    """Return the largest cause of a small gain, and what to change; nothing if the gain is worthwhile.
+def explain_largest_part(times: JobTimes, waits: list[tuple[float, str]]) -> str:
+    """Return the largest part of the time beside computing, and what to change; nothing if it is small.
 
     Args:
         waits: the known causes of waiting, each as the seconds that it explains and the advice. The
             first is the slowest host, for which the script's collectives wait too.
     """
-    if round(times.speedup, 2) >= WORTHWHILE:
+    part = max((part for part in _PARTS if part != "computing"), key=times.__getitem__)
+    if times[part] < _NOTABLE_SHARE * times.total:
         return ""
-    shortfall = {part: WORTHWHILE * times.spent[part] - times.alone[part] for part in _PARTS}
-    part = max(shortfall, key=shortfall.__getitem__)
-    if part == "computing":
-        return f"the other machines take over little of a step's work; {_ACCUMULATE}, or a faster machine"
     name, advice = _get_name_and_advice(part)
     causes = {"waiting": waits, "collectives": waits[:1]}.get(part)
-    if causes and max(causes)[0] > times.spent[part] / 2:
+    if causes and max(causes)[0] > times[part] / 2:
         advice = max(causes)[1]
-    return f"{name} took {times.spent[part] / sum(times.spent.values()):.0%} of the time; {advice}"
+    return f"{name} took {times[part] / times.total:.0%} of the time; {advice}"
 
 
 def _advise_on_averaged_passes(advice: str, passes: float) -> str:
@@ -79,44 +70,22 @@ def _advise_on_averaged_passes(advice: str, passes: float) -> str:
     return cure if _ACCUMULATE in advice else "; ".join(filter(None, (advice, cure)))
 
 
-def advise_on_small_gain(summary: RunSummary, times: JobTimes, waits: list[tuple[float, str]]) -> str:
-    """Return what to change if the run gains little over the reporting machine, or over the fastest."""
+def advise_on_times(summary: RunSummary, times: JobTimes, steps: int) -> str:
+    """Return what to change if ``steps`` with these times spend much on anything but computing."""
     local = summary.totals[0][0]
     passes = local.averaged_passes / max(1, local.steps - 1)
-    if summary.is_one_computer:
-        return _advise_on_averaged_passes(_ONE_COMPUTER_NOTE, passes)
-    leaving_out = ""
-    if not summary.compares_with_stock:
-        leaving_out = summary.baselines.advise_leaving_out(times, summary.step_ratio)
-    cause = explain_small_gain(times, waits)
-    if not cause and summary.stream and times.speedup / summary.step_ratio < WORTHWHILE:
-        cause = summary.stream.explain_further_steps()
-    cause = _advise_on_averaged_passes(cause, passes)
-    return "; ".join(filter(None, (cause, leaving_out)))
+    advice = explain_largest_part(times, _list_wait_causes(summary, steps))
+    return _advise_on_averaged_passes(advice, passes)
 
 
-def advise_on_method(summary: RunSummary, times: JobTimes) -> str:
-    """Return the advice to set ``method=auto``, if the run's traffic or further steps call for it."""
-    link = summary.link
-    local = summary.totals[0]
-    if summary.offer is None or link is None or local[0].steps < 2 or not times.spent["computing"]:
+def advise_on_link(summary: RunSummary, step: JobTimes) -> str:
+    """Return the advice to try ``method=auto``, if a step has mostly waited and its bytes explain that."""
+    if not summary.can_take_auto or summary.link is None or summary.link.is_lower_bound:
         return ""
-    sent = sum((t.sent_bytes - t.averaged_bytes) / (t.steps - 1) for t in local if t.steps > 1)
-    transfer = 0.0 if link.is_lower_bound else 8 * sent / link.bits_per_second
-    computing = local[0].compute_seconds
-    # `times` may cover some steps or the whole job. This factor scales it to one step.
-    to_one_step = computing / (times.spent["computing"] + times.spent["exchange"])
-    # Both measures of waiting are too high: the totals include evaluations, and `times` the first step.
-    waits = (local[0].waited_seconds or 0.0) / (local[0].steps - 1)
-    step = computing + min(waits, to_one_step * (times.spent["waiting"] + times.spent["collectives"]))
-    slowest = max(computing, *_get_actual_compute_seconds(summary).values())
-    waited = max(0.0, step - slowest)
-    # Another method would have the waits that this run's bytes do not explain too.
-    for_link = min(waited, transfer) if transfer >= waited / 2 else 0.0
-    if local[0].steps == 2:  # so early, buffers and overlap still hide what each later step will wait for
-        for_link = max(for_link, transfer - slowest)
-    busy = slowest - to_one_step * times.spent["exchange"]
-    return summary.offer.describe_gain(busy, (slowest + for_link) * summary.step_ratio)
+    waited = step["waiting"]
+    if waited < step.total / 2 or _compute_transfer_seconds(summary) < waited / 2:
+        return ""
+    return f"a step has waited for {waited / step.total:.0%} of its time; {_advise_on_full_link(summary)}"
 
 
 def advise_on_overlap(summary: RunSummary, bytes_per_step: float) -> str:
@@ -136,28 +105,20 @@ def advise_on_overlap(summary: RunSummary, bytes_per_step: float) -> str:
     )
 
 
-def list_wait_causes(summary: RunSummary, steps: int, has_faster_method: bool) -> list[tuple[float, str]]:
-    """Return the seconds that the slowest machine and the link have added to ``steps``, with advice."""
+def _list_wait_causes(summary: RunSummary, steps: int) -> list[tuple[float, str]]:
+    """Return the seconds that each known cause has added to ``steps``, with advice."""
     waits = []
-    local_totals = summary.totals[0]
-    computing = _get_actual_compute_seconds(summary)
+    loads = summary.relative_loads
+    computing = {unit: equal * loads.get(unit, 1) for unit, equal in summary.compute_seconds.items()}
     slowest = max(computing, key=computing.__getitem__)
-    extra_seconds = computing[slowest] - local_totals[0].compute_seconds
-    if summary.stream is not None:  # streamed gossip always fills the link, so its bytes explain no wait
-        late = summary.stream.waited_seconds - extra_seconds
+    extra_seconds = computing[slowest] - summary.totals[0][0].compute_seconds
+    if summary.stream_late_seconds is not None:  # a stream always fills the link, so bytes explain no wait
+        late = summary.stream_late_seconds - extra_seconds
         waits.append((steps * late, f"the link delivers the stream late, so {_ACCUMULATE}"))
     elif summary.link is not None:
-        sent = sum(t.sent_bytes - t.averaged_bytes for t in local_totals)
-        seconds = 8 * sent / (local_totals[0].steps - 1) / summary.link.bits_per_second
-        cure = f"{_ACCUMULATE} or fewer trained parameters"
-        loss = read_launch_info().loss
-        if has_faster_method:
-            advice = "this run's bytes fill the link"
-        elif loss:
-            advice = f"packet loss of {100 * loss:.2g}% slows the link, so find another route, or {cure}"
-        else:
-            advice = f"this run's bytes fill the link, so {cure}"
-        waits.append((steps * seconds, advice))
+        waits.append((steps * _compute_transfer_seconds(summary), _advise_on_full_link(summary)))
+    if summary.faults is not None:
+        waits.append((summary.faults.paused_seconds, "most of it was the pause for lost or joining machines"))
     if summary.equal_reason:
         cure = f"and the shares are equal because {summary.equal_reason}"
     else:
@@ -165,7 +126,21 @@ def list_wait_causes(summary: RunSummary, steps: int, has_faster_method: bool) -
     return [(steps * extra_seconds, f"{summary.names[slowest]} computes for longer, {cure}"), *waits]
 
 
-def _get_actual_compute_seconds(summary: RunSummary) -> dict[int, float]:
-    return {
-        unit: equal * summary.relative_loads.get(unit, 1) for unit, equal in summary.compute_seconds.items()
-    }
+def _compute_transfer_seconds(summary: RunSummary) -> float:
+    """Return the time in which the link carries what the reporting machine sends in a step."""
+    if summary.link is None:
+        return 0.0
+    sent = sum((t.sent_bytes - t.averaged_bytes) / (t.steps - 1) for t in summary.totals[0] if t.steps > 1)
+    return 8 * sent / summary.link.bits_per_second
+
+
+def _advise_on_full_link(summary: RunSummary) -> str:
+    cure = f"{_ACCUMULATE} or fewer trained parameters"
+    if summary.can_take_auto:
+        overrides = " and ".join(summary.auto_overrides)
+        in_place = f" in place of {overrides}" if overrides else ""
+        cure = f"try `decentral_method: auto`{in_place}, or measure each method with {COMPARE}"
+    loss = read_launch_info().loss
+    if loss:
+        return f"packet loss of {100 * loss:.2g}% slows the link, so find another route, or {cure}"
+    return f"this run's bytes fill the link, so {cure}"

@@ -1,20 +1,12 @@
-"""Write the text of the report at the end of a run."""
+"""Write the line on a run's first steps, and the report at its end."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 
-from hf_decentral.plugin.report import stock
-from hf_decentral.plugin.report.advice import (
-    advise_on_method,
-    advise_on_overlap,
-    advise_on_small_gain,
-    describe_parts,
-    list_wait_causes,
-)
-from hf_decentral.plugin.report.fastest import NOTICEABLE
-from hf_decentral.plugin.report.figures import estimate_stock_steps, is_stock_job_the_baseline
-from hf_decentral.plugin.report.gain import describe_doubt, describe_gain, describe_padding
+from hf_decentral.plugin.report.advice import advise_on_overlap, advise_on_times, describe_parts
+from hf_decentral.plugin.report.gain import COMPARE, describe_bound, describe_step_ratio
 from hf_decentral.plugin.report.summary import RunSummary
 from hf_decentral.sync.handlers.job_clock import JobTimes
 from hf_decentral.sync.handlers.tally import HostFaultCounts
@@ -26,15 +18,28 @@ from hf_decentral.utils.log import PREFIX, format_seconds, format_with_unit
 _MIN_AVERAGING_SHARE = 0.05
 _MIN_WAIT_SHARE_DIFFERENCE = 0.02
 _MIN_TRANSFER_SECONDS = 1.0
+_MIN_SAVED_PADDING = 0.005
+_MIN_SLOWEST_FACTOR = 1.1
 _FEW_READS = 4
 
-_HOW_TO_MEASURE = (
-    "To measure it, run the script without this package and with its usual optimizer, and compare the losses"
-)
+
+def format_early_line(summary: RunSummary, steps: Sequence[JobTimes]) -> str:
+    """Return the line that says where the time of a run's first steps has gone."""
+    # The longest step is left out, since it may have compiled.
+    usual_steps = sorted(steps, key=lambda step: step.total)[:-1]
+    times = JobTimes.add_up(usual_steps)
+    seconds = times.total / len(usual_steps)
+    clauses = [f"a step takes {format_seconds(seconds)} ({describe_parts(times)})"]
+    if summary.gain is not None:
+        stock_step = summary.gain.stock_seconds / (summary.job_steps - 1)
+        if replace(summary.gain, seconds=seconds, stock_seconds=stock_step).speedup is not None:
+            clauses.append(f"{summary.rival} would take at least {format_seconds(stock_step)} for its bytes")
+    clauses.append(advise_on_times(summary, times, len(usual_steps)))
+    return f"{PREFIX} {'; '.join(filter(None, clauses))}."
 
 
 def format_report(summary: RunSummary, metrics: Mapping[str, float]) -> str:
-    """Return the text of the end-of-run report: the run's gain, and where time and bytes went.
+    """Return the text of the end-of-run report: where time and bytes went, and any known gain.
 
     A row that would tell nothing is left out, so that the others are read.
     """
@@ -42,28 +47,26 @@ def format_report(summary: RunSummary, metrics: Mapping[str, float]) -> str:
     if "step_seconds" not in metrics:
         return f"{PREFIX} one step is too few for a report."
     pace = f"{steps} steps, {format_seconds(metrics['step_seconds'])} each{summary.note}"
-    stock_steps = estimate_stock_steps(summary, metrics)
 
     headline = pace
     rows = {}
     advice = ""
-    faster = ""
     times = summary.times
     if times is not None:
-        faster = advise_on_method(summary, times)
-        headline = _describe_duration_and_speedup(summary, times, metrics["step_seconds"], stock_steps)
+        job = "train()" if summary.is_trainer else "training"
+        headline = f"{job} took {format_seconds(times.total)}"
         rows["time"] = f"{pace}; {describe_parts(times)}{_describe_mean_wait(times, metrics)}"
-        pause = (metrics.get("paused_seconds", 0.0), "most of it was the pause for lost or joining machines")
-        advice = advise_on_small_gain(
-            summary, times, [*list_wait_causes(summary, steps, bool(faster)), pause]
-        )
+        advice = advise_on_times(summary, times, steps)
     elif "wait_share" in metrics:
         rows["waiting"] = f"{metrics['wait_share']:.0%} of the time"
 
     shares = _describe_batch_shares(summary)
     slowest = _describe_slowest_host(summary, metrics)
-    rows |= _build_baseline_comparison_rows(summary, metrics, stock_steps)
     rows |= {
+        "gain": _describe_gain(summary),
+        "loss": _describe_further_steps(summary),
+        "padding": _describe_padding(summary.saved_padding),
+        "sent": _describe_sent_bytes(summary, metrics),
         "of which": _describe_model_averaging_traffic(summary, metrics),
         "reads": _describe_reads(summary, steps, metrics["step_seconds"]),
         "start": _describe_initial_transfer(metrics),
@@ -78,59 +81,40 @@ def format_report(summary: RunSummary, metrics: Mapping[str, float]) -> str:
         "device": summary.devices,
         "overlap": advise_on_overlap(summary, metrics.get("bytes_per_step", 0.0)),
         "advice": advice,
-        "faster": faster,
     }
     lines = [f"  {name:<9} {text}" for name, text in rows.items() if text]
     return "\n".join([f"{PREFIX} {headline}.", *lines])
 
 
-def _describe_duration_and_speedup(
-    summary: RunSummary, times: JobTimes, step_seconds: float, stock_steps: stock.StockSteps
-) -> str:
-    job = "train()" if summary.is_trainer else "training"
-    duration = f"{job} took {format_seconds(sum(times.spent.values()))}"
-    ratio = summary.step_ratio
-    is_assumed = summary.is_ratio_assumed
-    if is_stock_job_the_baseline(summary, stock_steps):
-        step = stock.describe_gain_over_stock(step_seconds, stock_steps, ratio, is_assumed=is_assumed)
-        return f"{duration}; a step takes {step}"
-    if summary.is_ddp:
-        duration += " as plain DDP"
-    gain = describe_gain(
-        times, summary.baselines, ratio, is_best_stock=bool(stock_steps), is_assumed=is_assumed
-    )
-    return f"{duration}, {gain}"
-
-
 def _describe_mean_wait(times: JobTimes, metrics: Mapping[str, float]) -> str:
     """Return a clause on the metric ``wait_share``, if the reporting worker's share of waiting differs."""
-    local = times.spent["waiting"] / sum(times.spent.values())
+    local = times["waiting"] / times.total
     if abs(metrics.get("wait_share", local) - local) < _MIN_WAIT_SHARE_DIFFERENCE:
         return ""
     return f" on the first worker; on average, workers wait for {metrics['wait_share']:.0%} of a step"
 
 
-def _build_baseline_comparison_rows(
-    summary: RunSummary, metrics: Mapping[str, float], stock_steps: stock.StockSteps
-) -> dict[str, str]:
-    """Return the rows that explain the gain, which differ with what the run is compared with."""
-    sent = _describe_sent_bytes(summary, metrics)
-    if summary.compares_with_stock and summary.unit == "machine":
-        return {
-            "stock": f"{stock.describe_stock_steps(stock_steps)}. {_HOW_TO_MEASURE}" if stock_steps else "",
-            "padding": describe_padding(None, summary.baselines, summary.tokens),
-            "sent": sent
-            if stock_steps or summary.is_one_computer
-            else sent + _describe_estimated_ddp_step_time(metrics),
-        }
-    gains = [describe_doubt("wait_share" in metrics, summary.tokens) if summary.unit == "machine" else ""]
-    if summary.times is not None and stock.can_all_machines_win(stock_steps):
-        gains.insert(0, f"the whole job is {describe_gain(summary.times, summary.baselines)}")
-    return {
-        "gain": "; ".join(filter(None, gains)),
-        "padding": describe_padding(summary.times, summary.baselines, summary.tokens),
-        "sent": sent + _describe_estimated_ddp_step_time(metrics),
-    }
+def _describe_gain(summary: RunSummary) -> str:
+    """Return the gain that follows from bytes, and how to measure the rest. ``auto`` has its own line."""
+    if summary.unit != "machine" or summary.is_automatic:
+        return ""
+    bound = "" if summary.gain is None else describe_bound(summary.gain, summary.rival)
+    if not bound:
+        return f"not measured; {COMPARE} times each method and one machine"
+    return f"the steps were {bound}, by its bytes; {COMPARE} times it and one machine"
+
+
+def _describe_further_steps(summary: RunSummary) -> str:
+    if summary.step_ratio == 1:
+        return ""
+    steps = describe_step_ratio(summary.step_ratio, summary.is_ratio_assumed)
+    return "; ".join(filter(None, (f"expect All-Reduce's loss after {steps}", summary.ratio_cause)))
+
+
+def _describe_padding(saved_share: float) -> str:
+    if saved_share < _MIN_SAVED_PADDING:
+        return ""
+    return f"regrouping by length saved {saved_share:.0%} of the padded tokens"
 
 
 def _describe_sent_bytes(summary: RunSummary, metrics: Mapping[str, float]) -> str:
@@ -156,7 +140,7 @@ def _describe_model_averaging_traffic(summary: RunSummary, metrics: Mapping[str,
     if averaged <= _MIN_AVERAGING_SHARE * metrics.get("bytes_per_step", 0.0):
         return ""
     what = "all replicas, as for evaluations and checkpoints"
-    if summary.stream is not None:
+    if summary.stream_late_seconds is not None:
         what = "what the stream does not cover: buffers, an EMA, or weights that the script writes"
     return f"{format_with_unit(averaged, 'B')} to average {what}"
 
@@ -193,7 +177,7 @@ def _describe_link_bandwidth(link: LinkBandwidth | None) -> str:
 
 
 def _describe_slowest_host(summary: RunSummary, metrics: Mapping[str, float]) -> str:
-    if metrics.get("slowest_factor", 1) < NOTICEABLE:
+    if metrics.get("slowest_factor", 1) < _MIN_SLOWEST_FACTOR:
         return ""
     name = summary.names[int(metrics["slowest"])]
     text = f"{name} computes {metrics['slowest_factor']:.1f} times as long as the fastest"
@@ -213,7 +197,7 @@ def _describe_batch_shares(summary: RunSummary) -> str:
 
 
 def _explain_why_shares_are_unbalanced(summary: RunSummary, metrics: Mapping[str, float]) -> str:
-    if not summary.shares or metrics.get("slowest_factor", 1) < NOTICEABLE:
+    if not summary.shares or metrics.get("slowest_factor", 1) < _MIN_SLOWEST_FACTOR:
         return ""
     slowest = int(metrics["slowest"])
     if not summary.follows_speeds:
@@ -241,14 +225,3 @@ def _describe_host_failures(faults: HostFaultCounts | None) -> str:
     if not counts:
         return "none"
     return f"survived {', '.join(counts)}; paused for {format_seconds(faults.paused_seconds)}"
-
-
-def _describe_estimated_ddp_step_time(metrics: Mapping[str, float]) -> str:
-    """Return a clause on DDP's step, unless its range includes this run's step and so tells nothing."""
-    if "ddp_step_seconds_min" not in metrics:
-        return ""
-    shortest = metrics["ddp_step_seconds_min"]
-    longest = metrics["ddp_step_seconds_max"]
-    if shortest / NOTICEABLE <= metrics["step_seconds"] <= longest * NOTICEABLE:
-        return ""
-    return f", and would take {stock.format_seconds_range(shortest, longest)} a step"

@@ -6,38 +6,37 @@ import json
 import logging
 import time
 import weakref
-from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, replace
-from statistics import median
 from typing import TYPE_CHECKING, Any
 
 import torch
 
+from hf_decentral.job.config.methods import label_method
 from hf_decentral.job.config.settings import Settings
-from hf_decentral.job.config.strategy import AUTO, OFF
+from hf_decentral.job.config.sources import list_gossip_choices
+from hf_decentral.job.config.strategy import ALLREDUCE, AUTO, OFF
 from hf_decentral.plugin.global_batch import explain_unused_balance
-from hf_decentral.plugin.report.fastest import compute_pass_share
-from hf_decentral.sync.chooser.step_ratios import is_ratio_assumed
-from hf_decentral.sync.codecs.gradients.formats import PLAIN
+from hf_decentral.plugin.report.gain import Gain, StepSums, is_stock_job
+from hf_decentral.sync.codecs.gradients.formats import AUTO_FORMAT, PLAIN
+from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.handlers.job_clock import JobClock, JobTimes
 from hf_decentral.sync.handlers.tally import TrainingTotals
 from hf_decentral.sync.replicas.parameters import get_trainable_shards
+from hf_decentral.sync.transport.link_test import LinkBandwidth
+from hf_decentral.sync.transport.processes import compute_ring_traffic_factor
 from hf_decentral.sync.transport.script_totals import script_collectives
-from hf_decentral.utils.launched import is_under_our_launcher
+from hf_decentral.utils.launched import is_under_our_launcher, read_launch_info
 
 if TYPE_CHECKING:
-    from hf_decentral.job.planner.job import Job
-    from hf_decentral.plugin.report.auto_advice import AutoOffer
     from hf_decentral.plugin.report.format_bits import FormatBits
+    from hf_decentral.plugin.report.further_steps import GossipMethod
     from hf_decentral.plugin.report.summary import RunSummary
-    from hf_decentral.sync.chooser.ranking import Choice
 
 logger = logging.getLogger(__name__)
-# The run's speed is first compared with one machine's at this step. By then the gradient format is chosen,
-# and the workers' shares of the batch have settled.
+# The run first says where its time goes at this step. By then the workers' shares of the batch have settled.
 EARLY_STEP = 15
 EARLY_SAMPLES = 6
 # At these step counts the other ranks write their byte and time totals to the distributed store, so that
@@ -55,9 +54,9 @@ class RunRecord:
         on_end: called before a process publishes its final totals, and on rank 0 after it has read them.
         unit_of_rank: each process's *unit*, which is its machine, or its worker if there is only one machine.
             The list is empty until the run has started.
-        timed_steps: the latest usual steps.
-        offer: what ``method=auto`` would do instead of the run's method.
-        advises_auto: whether to make that offer. A comparison of methods has chosen each one on purpose.
+        advises_auto: whether to advise ``method=auto``. A comparison of methods has chosen each on purpose.
+        is_sharded: whether the model is sharded inside each machine.
+        has_tried: whether the run has taken a step with another method than the stock job's.
     """
 
     def __init__(self, handler: SyncHandler, settings: Settings) -> None:
@@ -67,6 +66,8 @@ class RunRecord:
         self._is_ddp = handler.uses_stock_all_reduce
         self._replicas_differ = handler.replicas_differ
         self._is_automatic = settings.method == AUTO
+        self._has_given_hosts = bool(settings.hosts)
+        self.is_sharded = handler.config.mesh is not None
         self.settings = settings
         self.on_end: Callable[[], None] = lambda: None
         self.format_bits: FormatBits | None = None
@@ -78,16 +79,17 @@ class RunRecord:
 
         # These attributes are updated after each step.
         self.steps = 0
-        self.timed_steps: deque[JobTimes] = deque(maxlen=EARLY_SAMPLES)
+        self.has_tried = False
+        self._sums = StepSums()
         self._chosen_format = ""
         self._has_switched = False  # to another method, since the last step
         self._waited_seconds = 0.0
         self._weight_itemsize = 4
-        self._pass_shares: deque[float] = deque(maxlen=EARLY_SAMPLES)
 
-        # These settings and times are copies, since the optimizers may be freed before the report.
-        self.offer: AutoOffer | None = None
-        self._gossip_method: tuple[Job, str, str] | None = None  # the strings name topology and averaging
+        # These facts of the method are copies, since the optimizers may be freed before the report.
+        self._gossip: GossipMethod | None = None
+        self._step_ratio = 1.0
+        self._is_ratio_assumed = False
         self._stream_period = 0
         self._stream_late_seconds = 0.0
 
@@ -102,29 +104,36 @@ class RunRecord:
         return not (is_under_our_launcher() or self.settings.same_batch)
 
     @property
+    def is_one_machine(self) -> bool:
+        """Whether the run's hosts are only the processes of one machine, as ``method=auto`` treats them."""
+        machines = self._state.machines
+        return machines.num_hosts > 1 and len(set(machines.places)) == 1 and not self._has_given_hosts
+
+    @property
     def handler(self) -> SyncHandler | None:
         """The run's handler, unless it has been freed."""
         return self._handler()
 
     def follow_handler(self, handler: SyncHandler) -> None:
-        """Read the handler that has replaced the run's first one."""
+        """Read the handler that has replaced the run's earlier one."""
         self._handler = weakref.ref(handler)
+        self._has_switched = True
+        self._tally.follow_new_counters()
 
     def follow_method(self, settings: Settings) -> None:
-        """Follow a handler that has turned into the stock job or into gossip. The job's clock keeps running.
+        """Follow a run that has changed its method. The job's clock keeps running.
 
         Args:
             settings: those of the new method.
         """
         self.settings = settings
-        self.format_bits = None
         self._has_switched = True
         handler = self.handler
         if handler is not None:
             self._is_ddp = handler.uses_stock_all_reduce
             self._replicas_differ = handler.replicas_differ
             if self._tally.clock is not None:
-                self._copy_gossip_state_for_report(handler, has_new_method=True)
+                self._read_method(handler)
 
     def get_gradient_format(self) -> str:
         """Return the format that the run has chosen, or else that of its settings."""
@@ -138,12 +147,20 @@ class RunRecord:
         conditions = self._state.get_run_conditions()
         return conditions.has_known_optimizer or conditions.has_adam
 
-    def is_ratio_assumed(self) -> bool:
-        """Return whether the step ratio of the run's method was not measured for such a job."""
-        if self._gossip_method is not None:
-            job, topology, averaging = self._gossip_method
-            return is_ratio_assumed(job.training, topology, averaging)
-        return bool(self.format_bits and self.format_bits.is_ratio_assumed(self.get_gradient_format()))
+    def get_method(self) -> tuple[str, str]:
+        """Return the averaging and the topology of the run's latest step."""
+        if self._gossip is not None:
+            return self._gossip.averaging, self._gossip.topology
+        gradient_format = self.get_gradient_format()
+        return PLAIN if gradient_format == AUTO_FORMAT else gradient_format, ALLREDUCE
+
+    def is_ratio_assumed(self, averaging: str, topology: str) -> bool:
+        """Return whether a method's step ratio was not measured for such a job."""
+        if self._gossip is not None and self._gossip.averaging == averaging:
+            return self._gossip.is_ratio_assumed(self._state.planned_steps)
+        if topology != ALLREDUCE or is_stream(averaging):
+            return True  # the run does not gossip yet, so nothing shows that its ratio was measured
+        return self.format_bits is not None and self.format_bits.is_ratio_assumed(averaging)
 
     # ---- measuring the steps ----
 
@@ -154,7 +171,7 @@ class RunRecord:
         hosts = machines.hosts
         workers = len(hosts)
         processes_per_worker = len(places) // len(hosts)
-        if len(set(hosts)) > 1:
+        if machines.num_hosts > 1 and not self.is_one_machine:
             self._unit = "machine"
             unit_of_worker = hosts
         else:
@@ -184,6 +201,8 @@ class RunRecord:
     def start_timing_steps(self, began: float, device: torch.device) -> None:
         """Count the steps from zero, for a run that began at this ``time.perf_counter()``."""
         self.steps = 0
+        self._sums = StepSums()
+        self._tally.reads.clear()
         if self._state.machines.is_reporter and device.type in ("cpu", "cuda"):
             self._tally.clock = JobClock(began, device, self._read_sync_and_script_wait_seconds)
 
@@ -195,7 +214,7 @@ class RunRecord:
         return self._waited_seconds, script_collectives.seconds
 
     def end_step(self) -> None:
-        """Count a step, and estimate it on this machine alone. It waits for no worker."""
+        """Count a step. It waits for no worker."""
         tally = self._tally
         self.steps += 1
         if not self._state.machines.is_reporter and tally.get_step_count() in _EARLY_PUBLISH_STEPS:
@@ -213,68 +232,53 @@ class RunRecord:
         has_new_method = has_new_method or self._has_switched
         self._has_switched = False
 
-        # If this machine trained alone, its forward and backward passes would take `scale` times as long.
-        machine_workers, workers = self._get_machine_speed_and_world_size(handler)
-        pass_sizes = self._state.shares.pass_sizes if self._state.shares.is_balanced else ()
-        scale = (1 / sum(pass_sizes) if any(pass_sizes) else workers) / machine_workers
-        clock.end_step(scale, pass_sizes, has_new_method, tally.tokens.latest)
-        if clock.recent and scale > 1:
-            self._pass_shares.append(compute_pass_share(clock.recent[-1], scale))
-        if clock.steps > 1 and clock.recent and clock.latest.spent["computing"] > 0:
-            self.timed_steps.append(clock.latest)
-
-        if has_new_method:
-            shards = [shard for optimizer in handler.optimizers for shard in get_trainable_shards(optimizer)]
-            if shards:
-                self._weight_itemsize = max(shards, key=torch.numel).itemsize
-        self._copy_gossip_state_for_report(handler, has_new_method)
-
-    def _get_machine_speed_and_world_size(self, handler: SyncHandler) -> tuple[float, int]:
-        """Return this machine's speed as a multiple of this process's, and the run's number of processes."""
-        reporting_unit = self.unit_of_rank[0]
-        local_ranks = [rank for rank, unit in enumerate(self.unit_of_rank) if unit == reporting_unit]
-        num_processes = len(self.unit_of_rank)
-        seconds = self._state.shares.equal_share_seconds
-        if not seconds:
-            return len(local_ranks), num_processes
-        return sum(seconds[0] / seconds[rank] for rank in local_ranks), num_processes
-
-    def _copy_gossip_state_for_report(self, handler: SyncHandler, has_new_method: bool) -> None:
-        """Copy what the report needs to know of gossip, since the optimizers may be freed before it."""
-        has_new_period = False
-        if self._stream_period and handler.handles:
-            has_new_period = handler.streams.lag_steps != self._stream_period
+        seconds = clock.end_step(has_new_method)
+        has_new_period = bool(handler.handles) and handler.streams.lag_steps != self._stream_period
         if has_new_method or has_new_period:
-            with log_errors_as_warnings():
-                self._record_gossip_method_and_advice(handler)
+            self._read_method(handler)
         if self._stream_period:
             self._stream_late_seconds = handler.streams.late_seconds
 
-    def _record_gossip_method_and_advice(self, handler: SyncHandler) -> None:
-        # The imports are local, since they load the planner, which a run on a fast link does not need.
-        self.offer = None
-        if self.advises_auto and self.settings.method not in (AUTO, OFF):
-            from hf_decentral.plugin.report.auto_advice import find_auto_offer
+        if self.steps == 1:
+            return  # it warms up and may compile, as the stock job's first step would
+        self._sums.add_step(seconds, self._state.link)
+        if self._is_automatic:
+            self._add_stock_step(seconds)
 
-            self.offer = find_auto_offer(handler, self.settings)
-        if handler.handles and self.settings.strategy.switch_step is None:
-            from hf_decentral.plugin.running_job import read_gossiping_job
+    def _add_stock_step(self, seconds: float) -> None:
+        choice = self._state.choice
+        if choice is None or not choice.is_final:
+            self._sums.add_stock_step(None, 0.0, False)
+        elif is_stock_job(choice, self.is_sharded):
+            self._sums.add_stock_step(choice, seconds, False)
+        else:
+            # A longer period than the choice has expected needs more steps.
+            choice = choice._replace(step_ratio=max(choice.step_ratio, self._step_ratio))
+            self._sums.add_stock_step(choice, 0.0, self._is_ratio_assumed)
 
-            handle = handler.handles[0]
-            job = read_gossiping_job(self._state, handler.optimizers)
-            self._gossip_method = (job, handle.topology.name, handle.plan.averaging)
+    def _read_method(self, handler: SyncHandler) -> None:
+        """Copy what the report needs to know of the method, since the optimizers may be freed before it."""
+        with log_errors_as_warnings():
+            shards = [shard for optimizer in handler.optimizers for shard in get_trainable_shards(optimizer)]
+            if shards:
+                self._weight_itemsize = max(shards, key=torch.numel).itemsize
+            self._gossip = None
             self._stream_period = handler.streams.lag_steps
+            if handler.replicas_differ and self.settings.strategy.switch_step is None:
+                from hf_decentral.plugin.report.further_steps import read_gossip_method  # it loads AccumAdam
 
-    def estimate_step_on_one_machine(self, choice: Choice) -> float:
-        """Return the seconds of the same global batch on this machine, or 0 if they are unknown."""
-        steps = self.timed_steps
-        if not steps or self._tally.get_totals().waited_seconds is None:
-            return 0.0
-        step = JobTimes.add_up(*steps).scaled(1 / len(steps))
-        # The choice is made for an average step, and these few may be longer, or may have compiled.
-        busy = step.spent["computing"] + step.spent["exchange"]
-        step = step.scaled(min(1.0, choice.compute_seconds / busy))
-        return sum(step.alone.values())
+                self._gossip = read_gossip_method(handler, self.settings)
+            self._step_ratio = self._estimate_step_ratio(self._state.planned_steps)
+            self._is_ratio_assumed = self.is_ratio_assumed(*self.get_method())
+            if self.get_method() != (PLAIN, ALLREDUCE):
+                self.has_tried = True
+
+    def _estimate_step_ratio(self, steps: int) -> float:
+        if self._gossip is not None:
+            return self._gossip.estimate_ratio(steps)
+        if self.format_bits is not None and self.knows_ratios_of_formats():
+            return self.format_bits.get_step_ratio(self.get_gradient_format(), steps)
+        return 1.0
 
     # ---- the summary of all processes ----
 
@@ -312,23 +316,26 @@ class RunRecord:
         tally = self._tally
         state = self._state
         are_waits_timed = tally.get_totals().waited_seconds is not None
-        times = tally.clock.read_job_times() if tally.clock and are_waits_timed else None
+        times = tally.clock.read_job_times() if tally.clock else None
+        length = state.planned_steps
+        if stage == "end" and not length and self._gossip is not None:
+            length = self.steps
+        implied = label_method(self.settings.method or "")
+        sources = dict(self.settings.sources)
         summary = replace(
             self._summarize_totals_of_all_ranks(stage),
-            times=times,
+            times=times if are_waits_timed else None,
             job_steps=self.steps,
-            reads=list(self._tally.reads.values()),
-            offer=self.offer,
-            is_ratio_assumed=self.is_ratio_assumed(),
-            pass_share=median(self._pass_shares or [1.0]),
-            tokens=tally.tokens,
+            reads=list(tally.reads.values()),
+            is_automatic=self._is_automatic,
+            can_take_auto=self._can_take_auto(),
+            auto_overrides=[name for name in list_gossip_choices(self.settings) if sources[name] != implied],
+            step_ratio=self._estimate_step_ratio(length),
+            is_ratio_assumed=self._is_ratio_assumed,
+            saved_padding=tally.tokens.saved_share,
             is_trainer=state.has_trainer,
             differences=state.differences,
-            chosen_format=", ".join(filter(None, state.chosen_formats)),
-            stock_job=state.stock,
-            weight_itemsize=self._weight_itemsize,
-            mean_step=tally.clock.read_mean_step() if tally.clock and are_waits_timed else None,
-            compares_with_stock=self.has_stock_job,
+            chosen_format="" if self._gossip else ", ".join(filter(None, state.chosen_formats)),
             devices=state.devices,
         )
         if state.script_hook and summary.chosen_format == PLAIN:  # its gain is not this package's
@@ -338,20 +345,57 @@ class RunRecord:
         transports = [handle.transport for handle in handles if handle.stream is None]
         if tally.clock and any(getattr(transport, "uses_nccl", False) for transport in transports):
             summary = replace(summary, first_passes=list(tally.clock.first_passes))
-        if self._are_machines_on_one_computer():
-            summary = replace(summary, is_one_computer=True, compares_with_stock=True)
-        if self.format_bits is not None and self.knows_ratios_of_formats():
-            ratio = self.format_bits.get_step_ratio(self.get_gradient_format(), state.planned_steps)
-            summary = replace(summary, step_ratio=ratio)
-        summary = self._add_gossip_costs(summary, stage)
-        if self._is_automatic and state.choice is not None:
-            # A longer period or a shorter run than the choice has expected needs more steps.
-            summary = replace(summary, step_ratio=max(summary.step_ratio, state.choice.step_ratio))
+        if self._gossip is not None:
+            summary = replace(summary, ratio_cause=self._gossip.explain_ratio(length))
+        if self._stream_period:
+            late = self._stream_late_seconds / max(1, tally.get_step_count())
+            summary = replace(summary, stream_late_seconds=late)
+        if state.stock.library != "DDP":
+            summary = replace(summary, rival=f"stock {state.stock.library}")
+        if times is not None:
+            summary = replace(summary, gain=self._compute_gain(summary, times))
         return self._add_batch_shares_to_summary(summary)
+
+    def _can_take_auto(self) -> bool:
+        """Return whether ``method=auto`` has a method that may send less than the run's."""
+        settings = self.settings
+        if not self.advises_auto or self._is_automatic or settings.method == OFF:
+            return False
+        if settings.lighthouse or settings.algorithm or self._stream_period:
+            return False
+        # Gradient compression has chosen its format as `auto` would, which only adds gossip in a known loop.
+        return settings.strategy.gradient_format != AUTO_FORMAT or not self._state.unknown_code
+
+    def _compute_gain(self, summary: RunSummary, times: JobTimes) -> Gain | None:
+        """Return the run's steps beside the stock job's, which ``auto`` has timed or bytes bound."""
+        # Evaluations and checkpoints count on neither side, except for gossip's waits for the mean.
+        further_seconds = times["last_wait"] + sum(summary.reads)
+        if self._is_automatic:
+            return self._sums.compute_gain(further_seconds)
+        if summary.is_ddp or self._state.script_hook:  # a hook's bytes are not counted
+            return None
+        stock_seconds = self._count_least_stock_bytes(summary) * self._sums.seconds_per_byte
+        seconds = self._sums.seconds + further_seconds
+        return Gain(seconds, stock_seconds, True, summary.step_ratio, summary.is_ratio_assumed)
+
+    def _count_least_stock_bytes(self, summary: RunSummary) -> float:
+        """Return the fewest bytes that a machine of the stock job can send in a step."""
+        machines = self._state.machines
+        processes = [totals for unit in summary.totals for totals in unit if totals.steps > 1]
+        if not processes or machines.num_hosts == 1:  # as in a fault-tolerant run, which has no stock job
+            return 0.0
+        sent = sum(t.ddp_bytes / (t.steps - 1) for t in processes) / machines.num_hosts
+        # The totals count a ring over all workers. NCCL may average inside each machine first.
+        sent *= compute_ring_traffic_factor(machines.num_hosts)
+        sent /= compute_ring_traffic_factor(len(machines.hosts))
+        if self._state.stock.library == "DDP":
+            return sent
+        # At best, a library that shards averages its gradients once a step, and in 16 bits.
+        passes = max(1, processes[0].averaged_passes / (processes[0].steps - 1))
+        return sent / passes * min(1, 2 / self._weight_itemsize)
 
     def _summarize_totals_of_all_ranks(self, stage: str) -> RunSummary:
         """Return a summary with the totals of all processes that have published theirs."""
-        from hf_decentral.plugin.report.figures import get_one_connection_bandwidth
         from hf_decentral.plugin.report.summary import RunSummary
 
         totals_by_rank = self._read_totals_by_rank(stage)
@@ -366,39 +410,16 @@ class RunRecord:
             by_unit.setdefault(self.unit_of_rank[rank], []).append(totals)
         seconds = {unit: max(t.compute_seconds for t in totals) for unit, totals in by_unit.items()}
         link = self._state.link
-        if link and self.settings.strategy.uses_one_connection:
-            link = get_one_connection_bandwidth(link)
+        one_connection = read_launch_info().one_connection
+        if link and self.settings.strategy.uses_one_connection and 0 < one_connection < link.bits_per_second:
+            link = LinkBandwidth(one_connection, False)
         summary = RunSummary(
             self._unit, list(by_unit.values()), seconds, self._unit_names, link, is_ddp=self._is_ddp
         )
-        summary = replace(summary, reporting_unit=self.unit_of_rank[0], processes=Counter(self.unit_of_rank))
         if not missing:
             return summary
         note = f"; no figures came from {', '.join(self._unit_names[unit] for unit in missing)}"
         return replace(summary, note=note, is_complete=False)
-
-    def _are_machines_on_one_computer(self) -> bool:
-        """Return whether the run's machines seem to share one computer, with no measurable link between."""
-        machines = self._state.machines
-        link = self._state.link
-        # Separate rented machines often have the same host name. So under our launcher, which reaches its
-        # machines by ssh, equal names are not taken to mean one computer.
-        if machines.num_hosts == 1 or is_under_our_launcher():
-            return False
-        return len({name for name, _ in machines.places}) == 1 and (link is None or link.is_lower_bound)
-
-    def _add_gossip_costs(self, summary: RunSummary, stage: str) -> RunSummary:
-        """Add gossip's step ratio to a summary, and the further costs of streamed gossip."""
-        from hf_decentral.plugin.report.summary import StreamCosts
-
-        if self._gossip_method is None:
-            return summary
-        job, topology, averaging = self._gossip_method
-        if stage == "end" and not job.steps:
-            job = replace(job, steps=self.steps)
-        waited = self._stream_late_seconds / max(1, self._tally.get_step_count())
-        stream = StreamCosts(job, self._stream_period, waited) if self._stream_period else None
-        return replace(summary, stream=stream, step_ratio=job.estimate_step_ratio(topology, averaging))
 
     def _add_batch_shares_to_summary(self, summary: RunSummary) -> RunSummary:
         """Add each machine's share of the samples to a summary, or the reason why the shares are equal."""

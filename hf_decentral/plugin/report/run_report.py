@@ -1,6 +1,6 @@
-"""Print a run's startup message, its early comparison and its final report.
+"""Print a run's startup message, a line on its first steps, and its final report.
 
-Under ``method=auto`` it prints only the choice and the time saved, and writes the rest to a file.
+Under ``method=auto`` it prints only its choices and the time saved, and writes the rest to a file.
 
 The report only reads the ``RunState``, and no call is collective. So it survives workers that have failed.
 """
@@ -18,18 +18,18 @@ from typing import TYPE_CHECKING, Any
 import torch
 from accelerate import Accelerator
 from torch import nn
-from torch.nn.parameter import is_lazy
 
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.job.config.strategy import AUTO
 from hf_decentral.plugin.global_batch import describe_loop_batch
+from hf_decentral.plugin.report.gain import is_stock_job
 from hf_decentral.plugin.report.run_record import EARLY_SAMPLES, EARLY_STEP, RunRecord, log_errors_as_warnings
 from hf_decentral.plugin.report.start_line import describe_loop_optimizer, describe_run
 from hf_decentral.sync.codecs.gradients.formats import AUTO_FORMAT, list_choices
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.replicas.progress import transfer_totals
 from hf_decentral.utils.launched import declare_output_file
-from hf_decentral.utils.log import PREFIX, format_seconds, join_lines, print_startup_message, print_status
+from hf_decentral.utils.log import PREFIX, join_lines, print_startup_message, print_status
 
 if TYPE_CHECKING:
     from hf_decentral.plugin.report.summary import RunSummary
@@ -40,6 +40,7 @@ Figures = dict[str, float]
 # A Trainer pushes no file to the Hub whose name begins with an underscore. This one has host names.
 FILE_NAME = "_decentral_report.txt"
 _KEY_PREFIX = "sync_"  # of the metrics in experiment trackers
+_FIRST_ADVICE_STEPS = 2  # buffers and overlap may hide in one step what each later one will wait for
 _unfinished_reports: dict[RunReport, None] = {}  # the dict serves as an ordered set
 
 
@@ -75,10 +76,10 @@ class RunReport:
 
         # These attributes serve method=auto.
         self._is_automatic = settings.method == AUTO
-        self._is_sharded = handler.config.mesh is not None
         self._details: list[str] = []
         self._announced_choice: Choice | None = None
-        self._model_bytes = 0  # which stock DDP sends at its start
+        self._has_left_stock_job = False
+        self._earlier_steps = 0  # before the checkpoint from which a Trainer has resumed
 
         self._has_printed_early_line = False
         self._has_advised = False
@@ -114,9 +115,6 @@ class RunReport:
             optimizer = f"Optimizer: {self.optimizer}." if self.optimizer else ""
             bits = ""
             with log_errors_as_warnings():
-                if self._is_automatic and self._state.stock.library == "DDP":
-                    tensors = (t for t in (*model.parameters(), *model.buffers()) if not is_lazy(t))
-                    self._model_bytes = sum(tensor.numel() * tensor.itemsize for tensor in tensors)
                 bits = "" if sharding else self._describe_bits_per_parameter(model, workers, hosts, device)
             if self._is_automatic:
                 self._details.append(join_lines(line, optimizer))
@@ -135,7 +133,8 @@ class RunReport:
     def _print_batch(self, sentence: str) -> None:
         if not sentence:
             return
-        if self._is_automatic and self._state.spans_machines and not self.record.has_stock_job:
+        spans_machines = self._state.spans_machines and not self.record.is_one_machine
+        if self._is_automatic and spans_machines and not self.record.has_stock_job:
             # The user has never run this job on all machines, so its global batch is news.
             print_status(f"{PREFIX} {' '.join(sentence.split())}")
         self._print_detail(f"{PREFIX} {sentence}")
@@ -187,7 +186,15 @@ class RunReport:
                     print_status(warning)
 
     def _describe_run(self, workers: int, processes: int, hosts: int, sharding: str) -> str:
-        return describe_run(self.record.settings, workers, processes, hosts, sharding, self._state.nodes)
+        return describe_run(
+            self.record.settings,
+            workers,
+            processes,
+            hosts,
+            sharding,
+            self._state.nodes,
+            self.record.is_one_machine,
+        )
 
     def _describe_bits_per_parameter(
         self, model: nn.Module, workers: int, hosts: int, device: torch.device
@@ -212,7 +219,7 @@ class RunReport:
         gossips = self.record.settings.strategy.uses_gossip and has_neighbours
         if not gossips and self.record.format_bits is None:
             return ""
-        from hf_decentral.plugin.report import further_steps  # imported late, since it loads the planner
+        from hf_decentral.plugin.report import further_steps  # imported late, since it loads AccumAdam
 
         if gossips:
             return further_steps.describe_gossip_steps(handler, self.record.settings, steps)
@@ -224,30 +231,46 @@ class RunReport:
             self.record.format_bits, self.record.get_gradient_format(), steps
         )
 
-    def _announce_choice(self, is_end: bool = False) -> None:
-        """Print what ``method=auto`` has chosen, if that is new."""
+    def _announce_choice(self) -> None:
+        """Print what ``method=auto`` has chosen, if that is another method than before."""
+        record = self.record
         choice = self._state.choice
-        if choice is None or choice == self._announced_choice:
+        earlier = self._announced_choice
+        if not (self._is_automatic and record.unit_of_rank and self._is_reporting_rank):
             return
-        if not (self._is_automatic and self.record.unit_of_rank and self._is_reporting_rank):
+        if choice is None or not choice.is_final:
             return
-        if choice.step_seconds and self._tally.clock and not (self.record.timed_steps or is_end):
-            return  # the time on one machine needs a usual step
+        if earlier and (earlier.topology, earlier.averaging) == (choice.topology, choice.averaging):
+            return
         self._announced_choice = choice
-        with log_errors_as_warnings():
-            from hf_decentral.plugin.report.auto_lines import describe_choice
+        if not is_stock_job(choice, record.is_sharded):
+            self._has_left_stock_job = True
 
-            alone_seconds = self.record.estimate_step_on_one_machine(choice)
-            is_assumed = self.record.is_ratio_assumed()
-            for line in describe_choice(choice, self._state, alone_seconds, is_assumed, self._is_sharded):
+        with log_errors_as_warnings():
+            from hf_decentral.plugin.report.auto_lines import describe_change, describe_choice
+
+            is_assumed = record.is_ratio_assumed(choice.averaging, choice.topology)
+            if earlier is None:
+                lines = describe_choice(
+                    choice,
+                    self._state,
+                    is_assumed=is_assumed,
+                    is_sharded=record.is_sharded,
+                    is_one_machine=record.is_one_machine,
+                    has_stock_job=record.has_stock_job,
+                    has_tried=record.has_tried,
+                )
+            else:
+                step = self._earlier_steps + record.steps
+                link = self._state.link
+                lines = [describe_change(earlier, choice, step, link, is_assumed, record.is_sharded)]
+            for line in lines:
                 print_status(line)
                 self._details.append(line)
-            if choice.step_seconds:
-                computing = format_seconds(choice.compute_seconds)
-                self._details.append(
-                    f"{PREFIX} That is averaging={choice.averaging}, with a step ratio of "
-                    f"{choice.step_ratio:g}. The slowest step computes for {computing}."
-                )
+            self._details.append(
+                f"{PREFIX} That is topology={choice.topology} and averaging={choice.averaging}, "
+                f"with a step ratio of {choice.step_ratio:g}."
+            )
 
     # ---- measuring the steps ----
 
@@ -258,7 +281,7 @@ class RunReport:
             atexit.register(_print_pending_reports_at_exit)
             if self not in _unfinished_reports and self._state.spans_machines:
                 self._has_printed_early_line = False
-                self._tally.on_step = self._record_step_and_print_estimate
+                self._tally.on_step = self._end_step
                 self.record.start_timing_steps(began, device)
             _unfinished_reports[self] = None
         if self._tally.clock is not None and not self.record.steps:
@@ -267,49 +290,46 @@ class RunReport:
 
     @contextmanager
     def time_part(self, part: str) -> Iterator[None]:
-        """Count a block or a function as "evaluation", "checkpoints" or "logging" instead of compute."""
+        """Count a block or a function as "evaluation" or "checkpoints" instead of compute."""
         with self._tally.time_part(part):
             yield
 
-    def record_single_machine_eval_seconds(self, alone_seconds: float) -> None:
-        """Note how long this machine alone would take for the evaluation that has just ended."""
-        if self._tally.clock is not None:
-            self._tally.clock.end_evaluation_lap(alone_seconds)
+    def record_global_step(self, step: int) -> None:
+        """Note a Trainer's count of finished steps, which includes those before its checkpoint."""
+        self._earlier_steps = step - self.record.steps
 
-    def _record_step_and_print_estimate(self) -> None:
-        """End a step, and print the early comparison once."""
+    def _end_step(self) -> None:
+        """End a step, and say once where the time of the first steps has gone."""
         self.record.end_step()
         self._announce_choice()
         clock = self._tally.clock
-        if clock is None or self.record.handler is None or self._has_printed_early_line:
+        choice = self._state.choice
+        if clock is None or self.record.handler is None or self._is_automatic or self._has_printed_early_line:
             return
-        if len(clock.recent) == 1 and not self._has_advised:
+        if not clock.recent or (choice is not None and not choice.is_final):
+            return
+        if len(clock.recent) <= _FIRST_ADVICE_STEPS and not self._has_advised:
             with log_errors_as_warnings():
-                self._advise_at_once(clock.latest)
+                self._advise_at_once(clock.recent[-1])
         if self.record.steps >= EARLY_STEP and len(clock.recent) >= EARLY_SAMPLES:
             self._has_printed_early_line = True
             with log_errors_as_warnings():
-                from hf_decentral.plugin.report.early_line import format_early_line
+                from hf_decentral.plugin.report.final_report import format_early_line
 
                 summary = self.record.build_run_summary("early")
                 if summary.times is not None:
-                    self._print_detail(format_early_line(summary, clock.recent, self._has_advised))
+                    print_status(format_early_line(summary, clock.recent))
 
     def _advise_at_once(self, step: JobTimes) -> None:
-        """Advise ``method=auto`` after one usual step of the run's method, since a step may take minutes."""
+        """Advise ``method=auto`` after a usual step that waited for the link, since it may take minutes."""
         is_choosing_topology = (
             self.record.settings.has_auto_topology and self._tally.get_step_count() == self.record.steps
         )
-        if (
-            self.record.offer is None
-            or is_choosing_topology
-            or list_choices(self.record.get_gradient_format())
-        ):
+        if is_choosing_topology or list_choices(self.record.get_gradient_format()):
             return
-        from hf_decentral.plugin.report.advice import advise_on_method
+        from hf_decentral.plugin.report.advice import advise_on_link
 
-        summary = self.record.build_run_summary("early")
-        advice = advise_on_method(summary, step) if summary.times is not None else ""
+        advice = advise_on_link(self.record.build_run_summary("early"), step)
         if advice:
             self._has_advised = True
             print_status(f"{PREFIX} {advice}.")
@@ -321,7 +341,7 @@ class RunReport:
 
         All processes should call it, but it is not collective, and it never raises.
         """
-        self._announce_choice(is_end=True)
+        self._announce_choice()
         figures = self.compute_metrics()
         with log_errors_as_warnings():
             if self._metrics_and_text is not None and self._metrics_and_text[1]:
@@ -339,11 +359,12 @@ class RunReport:
         if self._metrics_and_text is None:
             self._metrics_and_text = {}, ""
             with log_errors_as_warnings():
-                from hf_decentral.plugin.report.figures import compute_run_metrics
                 from hf_decentral.plugin.report.final_report import format_report
+                from hf_decentral.plugin.report.summary import compute_run_metrics
 
                 if not self._tally.get_totals().steps:
                     return {}
+                self._announce_choice()
                 summary = self.record.end_run()
                 if summary is not None:
                     figures = compute_run_metrics(summary)
@@ -355,25 +376,26 @@ class RunReport:
         return self._metrics_and_text[0]
 
     def _end_automatic_run(self, summary: RunSummary, report: str, figures: Figures) -> str:
-        """Write the details to their file, and return the line on the time saved. A stock job has neither.
-
-        The speedup in ``figures`` becomes that line's.
-        """
-        from hf_decentral.plugin.report.auto_lines import is_stock_job
-        from hf_decentral.plugin.report.saving import describe_saving, estimate_saving
+        """Write the details to their file, and return the last line. A stock job has neither."""
+        from hf_decentral.plugin.report.auto_lines import describe_saving, name_method
 
         choice = self._state.choice
-        if choice is not None and is_stock_job(choice, self._is_sharded):
-            if summary.compares_with_stock:  # the run is the user's own job
+        is_trying = choice is None or not choice.is_final
+        if not is_trying and not self._has_left_stock_job:
+            figures.pop("speedup", None)
+            if self.record.has_stock_job:  # the run is the user's own job
                 figures["speedup"] = 1.0
             return ""
-        saving = estimate_saving(summary, choice, self._model_bytes)
-        if saving is None:
-            figures.pop("speedup", None)
+
+        sentences = [PREFIX]
+        if self._has_left_stock_job and summary.gain is not None:
+            sentences.append(describe_saving(summary.gain, self.record.has_stock_job))
         else:
-            figures["speedup"] = saving.speedup
-        line = f"{describe_saving(summary, saving)} Device: {summary.devices}."
-        self._model_bytes = 0  # a further training has no new start
+            figures.pop("speedup", None)
+        if is_trying:
+            method = name_method(*self.record.get_method())
+            sentences.append(f"The run ended on {method}, before `auto` had finished trying methods.")
+        line = " ".join([*sentences, f"Device: {summary.devices}."])
         self._details += [report, line]
         # The folder is not created, since the script may still do that, and expect it to be absent.
         if not os.path.isdir(self.output_dir):

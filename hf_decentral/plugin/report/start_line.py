@@ -24,12 +24,14 @@ def describe_run(
     hosts: int,
     sharding: str = "",
     nodes: Sequence[Sequence[int]] = (),
+    is_one_machine: bool = False,
 ) -> str:
     """Return the first lines of the startup message: the run's workers and hosts, and how they synchronize.
 
     Args:
         sharding: the name of the library, such as ``FSDP``, that shards one model over all processes.
         nodes: the ranks of each node, if each is one worker.
+        is_one_machine: whether the hosts are only the processes of one machine.
     """
     who = describe_workers(workers, processes, nodes)
     if workers == 1:
@@ -37,7 +39,7 @@ def describe_run(
     how = describe_strategy(settings.strategy, hosts > 1)
     if sharding:
         how = f"are synchronized by {sharding} alone, with no quantization or gossip"
-    machines = "1 machine" if hosts == 1 else f"{hosts} machines"
+    machines = "1 machine" if hosts == 1 or is_one_machine else f"{hosts} machines"
     return format_start_line(f"{who} on {machines} {how}", settings)
 
 

@@ -1,49 +1,16 @@
-"""Hold the measurements of all machines, from which a run's report is computed."""
+"""Hold the measurements of all machines, and compute a run's metrics from them."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
+from statistics import fmean
 
-from hf_decentral.job.planner.job import Job
-from hf_decentral.job.planner.stream import estimate_catch_up_seconds
-from hf_decentral.job.planner.stream_costs import derive_conditions
-from hf_decentral.plugin.report.auto_advice import AutoOffer
-from hf_decentral.plugin.report.fastest import Baselines
-from hf_decentral.sync.chooser.step_ratios import estimate_stream_ratio
+from hf_decentral.plugin.report.gain import Gain
 from hf_decentral.sync.handlers.job_clock import JobTimes
-from hf_decentral.sync.handlers.state import Shares, StockJob
+from hf_decentral.sync.handlers.state import Shares
 from hf_decentral.sync.handlers.tally import HostFaultCounts, TrainingTotals
-from hf_decentral.sync.handlers.token_totals import TokenTotals
 from hf_decentral.sync.transport.link_test import LinkBandwidth
-
-
-@dataclass(frozen=True)
-class StreamCosts:
-    """The costs of a run's streamed gossip. It keeps no model alive.
-
-    Attributes:
-        waited_seconds: how long a mean step has waited for the other machines' fragments.
-    """
-
-    job: Job
-    period: int
-    waited_seconds: float = 0.0
-
-    @property
-    def catch_up_seconds(self) -> float:
-        """Each step's share of the expected wait at the end of the run."""
-        return estimate_catch_up_seconds(derive_conditions(self.job), self.job.steps)
-
-    def explain_further_steps(self) -> str:
-        """Return the advice for a run whose steps are fast enough, but too many."""
-        in_long_run = estimate_stream_ratio(self.job.training._replace(steps=0), self.period)
-        if estimate_stream_ratio(self.job.training, self.period) <= in_long_run:
-            return ""
-        return (
-            "the further steps take most of the gain; "
-            f"the link carries one bit of each weight in {self.period} steps, so a longer job gains more"
-        )
 
 
 @dataclass(frozen=True)
@@ -70,21 +37,18 @@ class RunSummary:
         chosen_format: the gradient format that the run chose, or took from a checkpoint.
         times: the job's times on the reporting machine; None on one machine, or if waits were not timed.
         job_steps: the steps that ``times`` covers. The totals are reset when a run chooses its topology.
-        offer: what ``method=auto`` would choose from, if the run could take that.
-        stream: the costs of the run's streamed gossip, if it uses that.
+        is_automatic: whether the run is under ``method=auto``.
+        can_take_auto: whether ``method=auto`` could give the run another method.
+        auto_overrides: the names of the run's settings that would override that.
+        stream_late_seconds: how long a mean step has waited for a stream's fragments; None without a stream.
+        gain: the steps beside the stock job's; None if nothing is known of those.
+        rival: the name of that stock job.
         step_ratio: the steps that the run's method needs for All-Reduce's loss, over All-Reduce's steps.
         is_ratio_assumed: whether that ratio was not measured for such a job.
-        reporting_unit: the unit that prints the report.
-        processes: each unit's number of processes.
-        speeds: each unit's samples in a fixed time, if the balancer has timed its workers.
-        pass_share: the share of forward and backward in a step of the reporting machine, if it ran alone.
+        ratio_cause: why that ratio is higher than in a long run, if it is.
         is_trainer: whether the job is a Trainer's ``train()``.
-        tokens: the padded tokens of the steps, if their samples differ in length.
+        saved_padding: the part of the script's padded tokens that regrouping by length has saved.
         shares_count_tokens: whether ``shares`` and ``relative_loads`` count tokens instead of samples.
-        compares_with_stock: whether the baseline is the stock job on these machines, and not one machine.
-        weight_itemsize: the bytes of one trained parameter, with which ``totals`` count DDP's traffic.
-        mean_step: the part of ``times`` for one step after the first.
-        is_one_computer: whether the machines are only launchers on one computer, without an emulated link.
         reads: the reporting process's wait for the workers' mean, after each step at which it read the model.
         devices: the kinds of device that have trained, such as "NVIDIA H200".
         first_passes: those of ``JobClock``, if NCCL sends plain gossip during them.
@@ -108,39 +72,63 @@ class RunSummary:
     chosen_format: str = ""
     times: JobTimes | None = None
     job_steps: int = 0
-    offer: AutoOffer | None = None
-    stream: StreamCosts | None = None
+    is_automatic: bool = False
+    can_take_auto: bool = False
+    auto_overrides: Sequence[str] = ()
+    stream_late_seconds: float | None = None
+    gain: Gain | None = None
+    rival: str = "plain DDP"
     step_ratio: float = 1.0
     is_ratio_assumed: bool = False
-    reporting_unit: int = 0
-    processes: Mapping[int, int] = field(default_factory=dict)
-    speeds: Mapping[int, float] = field(default_factory=dict)
-    pass_share: float = 1.0
+    ratio_cause: str = ""
     is_trainer: bool = False
-    tokens: TokenTotals = field(default_factory=TokenTotals)
+    saved_padding: float = 0.0
     shares_count_tokens: bool = False
-    compares_with_stock: bool = False
-    stock_job: StockJob = field(default_factory=StockJob)
-    weight_itemsize: int = 4
-    mean_step: JobTimes | None = None
-    is_one_computer: bool = False
     reads: Sequence[float] = ()
     devices: str = ""
     first_passes: Sequence[tuple[float, float]] = ()
 
-    @property
-    def baselines(self) -> Baselines:
-        """The single machines that the run is compared with."""
-        speeds = self.speeds
-        if not speeds:
-            speeds = {
-                unit: self.processes.get(unit, 1) / seconds
-                for unit, seconds in self.compute_seconds.items()
-                if seconds > 0
-            }
-        return Baselines(
-            self.names, speeds, self.reporting_unit, self.pass_share, self.tokens.saved_time_share
-        )
+
+def compute_run_metrics(summary: RunSummary) -> dict[str, float]:
+    """Return a run's metrics, such as time and bytes per step, where known."""
+    all_processes = [totals for unit in summary.totals for totals in unit]
+    processes = [totals for totals in all_processes if totals.steps > 1]  # the first step is not counted
+    is_complete = summary.is_complete and len(processes) == len(all_processes)
+
+    metrics: dict[str, float] = {} if summary.faults is None else asdict(summary.faults)
+    metrics |= {f"share_{unit}": share for unit, share in summary.shares.items()}
+    largest = max(all_processes, key=lambda totals: totals.transfer_bytes)
+    if largest.transfer_bytes:
+        metrics |= {"transfer_bytes": largest.transfer_bytes, "transfer_seconds": largest.transfer_seconds}
+    if summary.link is not None:
+        link_key = "link_mbit_min" if summary.link.is_lower_bound else "link_mbit"
+        metrics[link_key] = summary.link.bits_per_second / 1e6
+
+    if processes:
+        metrics["step_seconds"] = fmean(t.seconds / (t.steps - 1) for t in processes)
+    times = summary.times
+    if processes and times is not None:
+        for part in ("evaluation", "checkpoints", "collectives"):
+            metrics[f"{part}_seconds"] = times[part]
+    if processes and summary.gain is not None and summary.gain.speedup is not None:
+        metrics["speedup"] = summary.gain.speedup
+
+    if is_complete:
+        units = len(summary.totals)
+        metrics["bytes_per_step"] = sum(t.sent_bytes / (t.steps - 1) for t in processes) / units
+        metrics["ddp_bytes_per_step"] = sum(t.ddp_bytes / (t.steps - 1) for t in processes) / units
+        averaged_bytes = sum(t.averaged_bytes / (t.steps - 1) for t in processes) / units
+        if averaged_bytes:
+            metrics["averaged_bytes_per_step"] = averaged_bytes
+
+    if processes and all(t.waited_seconds is not None for t in processes):
+        metrics["wait_share"] = fmean(min(1.0, (t.waited_seconds or 0.0) / t.seconds) for t in processes)
+    if "wait_share" in metrics and is_complete:
+        seconds = summary.compute_seconds
+        if len(seconds) > 1 and min(seconds.values()) > 0:
+            metrics["slowest"] = max(seconds, key=seconds.__getitem__)
+            metrics["slowest_factor"] = max(seconds.values()) / min(seconds.values())
+    return metrics
 
 
 def add_row_shares(run: RunSummary, rows: Sequence[dict[int, int]], units: Sequence[int]) -> RunSummary:
@@ -160,18 +148,15 @@ def add_measured_speeds(summary: RunSummary, shares: Shares, units: Sequence[int
     if shares.equal_share_seconds is None:
         return summary
     seconds: dict[int, float] = {}
-    speeds: dict[int, float] = {}
     for worker, worker_seconds in shares.equal_share_seconds.items():
         unit = units[worker]
         if unit in summary.names and worker_seconds > 0:
             seconds[unit] = max(worker_seconds, seconds.get(unit, 0.0))
-            speeds[unit] = speeds.get(unit, 0.0) + 1 / worker_seconds
     full = sorted({units[worker] for worker in shares.single_pass_workers} & set(summary.names))
     seconds = seconds or dict(summary.compute_seconds)
     return replace(
         summary,
         compute_seconds=seconds,
-        speeds=speeds,
         follows_speeds=not shares.has_fixed_speeds,
         units_with_full_memory=full,
     )

@@ -8,5 +8,5 @@ The main modules::
     gossip.py       for gossip (gathered_loss.py)
     switch.py       for gossip first and All-Reduce afterwards
     state.py        ``RunState``, the facts on which training depends
-    tally.py        the counts for the report (job_clock.py, token_totals.py)
+    tally.py        the counts for the report (job_clock.py times its parts)
 """

@@ -15,7 +15,6 @@ from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
-from hf_decentral.sync.handlers.token_totals import TokenTotals
 from hf_decentral.sync.replicas.parameters import get_trainable_shards
 from hf_decentral.sync.replicas.progress import transfer_totals
 from hf_decentral.sync.transport.script_totals import script_collectives
@@ -73,6 +72,19 @@ class HostFaultCounts:
     paused_seconds: float = 0.0
 
 
+@dataclass
+class TokenTotals:
+    """The padded tokens of the script's own micro-batches, and those that the workers have computed."""
+
+    stock: int = 0
+    computed: int = 0
+
+    @property
+    def saved_share(self) -> float:
+        """The part of the script's padded tokens that no worker has computed."""
+        return 1 - self.computed / self.stock if self.stock else 0.0
+
+
 class StepStatistics:
     """Collects a process's step times and traffic after each optimizer step, for the report at the end of a
     run. It never communicates, and outlives the handler that feeds it.
@@ -85,7 +97,7 @@ class StepStatistics:
         other_hosts_seconds: each other live host's compute time per step, in fault-tolerant training.
         recent_batch_shares: each live worker's samples or tokens in recent steps, if batches are balanced.
         tokens: the padded tokens of the steps, if their samples differ in length.
-        clock: the times for the comparison with one machine; None unless this process prints that.
+        clock: the times of the job's parts; None unless this process prints them.
         reads: the seconds that this process has waited for the mean, by the step after which it did.
         passes: how many backward passes were averaged for the optimizer's step in progress.
         on_step: a function to call after each step.
@@ -116,6 +128,7 @@ class StepStatistics:
         self._totals = TrainingTotals()
         self._ddp_bytes = 0.0
         self._is_step_unrecorded = False
+        self._has_new_counters = False
         self._first_optimizer_id = 0
         self._trial_totals: TrainingTotals | None = None
         self._last_reading: tuple[float, TrafficCounters] | None = None
@@ -128,6 +141,10 @@ class StepStatistics:
         totals = self.get_totals()
         self.reset()
         self._trial_totals = totals if totals.steps > 1 else None
+
+    def follow_new_counters(self) -> None:
+        """Leave out the bytes of the step in progress, since another handler counts them from now on."""
+        self._has_new_counters = True
 
     def register_statistics_hooks(
         self, optimizer: Optimizer, read_counters: Callable[[], TrafficCounters]
@@ -205,14 +222,17 @@ class StepStatistics:
         totals = self._totals
         totals.steps += 1
         self._steps_ever += 1
+        has_new_counters = self._has_new_counters
+        self._has_new_counters = False
         if previous_reading is None:
             return
 
         previous_time, before = previous_reading
         seconds = now - previous_time
         totals.seconds += seconds
-        totals.sent_bytes += counters.sent_bytes - before.sent_bytes
-        totals.averaged_bytes += counters.averaged_bytes - before.averaged_bytes
+        if not has_new_counters:
+            totals.sent_bytes += counters.sent_bytes - before.sent_bytes
+            totals.averaged_bytes += counters.averaged_bytes - before.averaged_bytes
         totals.ddp_bytes += ddp_bytes
         totals.averaged_passes += self.passes
         if counters.waited_seconds is None or before.waited_seconds is None or totals.waited_seconds is None:

@@ -7,7 +7,6 @@ returns the results of all workers, so that nothing is left to gather.
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
@@ -104,17 +103,7 @@ def _evaluate_as_ddp(trainer: PluginTrainer, loop: Callable[[Any], Any], dataloa
             loader = _ReplayingLoader(trainer, dataloader, patches)
         output = loop(loader)
 
-    rounds = loader.rounds
-    if rounds is None:
-        return output
-    costs = rounds.costs
-    if costs.batches:
-        batches = rounds.count / rounds.host_share
-        metrics_seconds = time.perf_counter() - rounds.ended_at
-        plugin.report.record_single_machine_eval_seconds(
-            batches * costs.seconds / costs.batches + metrics_seconds
-        )
-    if rounds.has_recomputed:
+    if loader.rounds is not None and loader.rounds.has_recomputed:
         agree_on_metrics(trainer, output.metrics)
     return output
 
@@ -166,7 +155,6 @@ def _create_rounds(trainer: PluginTrainer, loader: Any) -> SharedRounds | None:
 
     rounds = SharedRounds(trainer, loader, gather, is_movable=limit.freedom is Freedom.ANYWHERE)
     rounds.trl_metrics = trl_metrics if limit.freedom is Freedom.ANYWHERE else None
-    rounds.host_share = hosts.count(hosts[trainer.accelerator.process_index]) / len(hosts)
     return rounds
 
 

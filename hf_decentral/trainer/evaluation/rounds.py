@@ -92,12 +92,10 @@ class SharedRounds:
     Attributes:
         step: computes a batch's loss, logits and labels; set it before :meth:`compute_rounds`.
         trl_metrics: the deferred metrics of a TRL trainer, if batches may move.
-        host_share: the part of all workers that is on this host.
     """
 
     step: Callable[[Any], Result]
     trl_metrics: Any = None
-    host_share = 1.0
 
     def __init__(self, trainer: PluginTrainer, loader: Any, gather: Gather, is_movable: bool) -> None:
         self._trainer = trainer
@@ -114,13 +112,10 @@ class SharedRounds:
         self._obstacle = ""  # what this worker has seen that keeps batches from moving
         self.costs = Costs()
         self.has_recomputed = False
-        self.count = 0
-        self.ended_at = 0.0
 
     def read_batches(self, iterator: Iterator[Any], first_round: int) -> Iterator[Batch]:
         """Yield this worker's batches, and leave the loader active, since Accelerate asks it for the end."""
         for index, inputs in enumerate(iterator, first_round):
-            self.count = index + 1
             self._has_ended = self._loader.end_of_dataloader
             yield Batch(index, self._rank, inputs, self._has_ended)
             if self._has_ended:
@@ -142,7 +137,6 @@ class SharedRounds:
             self.has_recomputed |= plan.delivery is Delivery.RECOMPUTED
             for batch in batches:
                 yield batch, self._compute_round(batch)
-        self.ended_at = time.perf_counter()
 
     def _compute_first(self, first: Batch) -> None:
         """Compute the first batch as the stock loop does, to see its costs and whether batches can move."""

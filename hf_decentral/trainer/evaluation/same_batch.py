@@ -6,7 +6,6 @@ or metric mixes batches. Where a pass has no side effects, ``shared_passes.py`` 
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -55,7 +54,6 @@ def evaluate_as_one_process(
     trainer: PluginTrainer, loop: Callable[[Any], Any], loader: UnshardedLoader
 ) -> Any:
     """Return the output of ``loop``. It communicates only if DDP would, since one worker may run it alone."""
-    began = time.perf_counter()
     is_declared = getattr(trainer, "has_stateless_evaluation", False)
     is_stock_step = is_method_defined_in(trainer, "prediction_step", ("trl.",))
     passes = None
@@ -70,8 +68,6 @@ def evaluate_as_one_process(
         output = loop(loader) if passes is None else passes.run(loop)
     if trainer.is_in_train:  # without a backward pass, FSDP2's root keeps gathered parameters
         reshard_fsdp_modules(find_fsdp_modules(trainer.model))
-    saved_seconds = 0.0 if passes is None else passes.estimate_saved_seconds()
-    trainer.plugin.report.record_single_machine_eval_seconds(time.perf_counter() - began + saved_seconds)
     if local.was_called:
         agree_on_metrics(trainer, output.metrics or {})
     return output

@@ -75,8 +75,6 @@ class SharedPasses:
         self._patches = ExitStack()
         self._costs = Costs()
         self._obstacle = ""  # what this worker has seen that ends the sharing
-        self._shared_batches = 0
-        self._sharing_seconds = 0.0
         self.dataset = loader.dataset
 
     def run(self, loop: Callable[[Any], Any]) -> Any:
@@ -84,11 +82,6 @@ class SharedPasses:
         self._step = self._trainer.prediction_step
         with self._patches:
             return loop(self)
-
-    def estimate_saved_seconds(self) -> float:
-        """Return how much longer the evaluation would have taken on this machine alone."""
-        seconds = self._costs.seconds / max(1, self._costs.batches)
-        return self._shared_batches * seconds / self._local_workers - self._sharing_seconds
 
     def __len__(self) -> int:
         return len(self._loader)
@@ -135,14 +128,11 @@ class SharedPasses:
 
     def _share(self, batches: Sequence[_Batch], plan: Plan | None) -> Plan | None:
         """Give these batches their results. Return the next plan, or None to stop sharing. Collective."""
-        began = time.perf_counter()
         checksum = compute_rows_checksum([rounds.list_leaves(batch.inputs) for batch in batches])
         fingerprint = tuple(batch.is_last for batch in batches), checksum
         results = {} if plan is None else self._compute_share(batches, plan)
         with watch_collectives(lambda _: None):  # these are not the script's
-            plan = self._exchange(batches, results, fingerprint)
-        self._sharing_seconds += time.perf_counter() - began
-        return plan
+            return self._exchange(batches, results, fingerprint)
 
     def _compute_share(self, batches: Sequence[_Batch], plan: Plan) -> dict[int, _Result]:
         results = {}
@@ -178,7 +168,6 @@ class SharedPasses:
             )
             return None
         for share in shares:
-            self._shared_batches += len(share)
             for index, result in share.items():
                 batches[index].result = _Result(*result)
         if not batches or batches[-1].is_last:

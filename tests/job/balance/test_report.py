@@ -1,8 +1,12 @@
 """The report names the slower host, also if a second pass made the faster one finish last."""
 
-from hf_decentral.plugin.report.figures import compute_run_metrics
 from hf_decentral.plugin.report.final_report import format_report
-from hf_decentral.plugin.report.summary import RunSummary, add_measured_speeds, add_row_shares
+from hf_decentral.plugin.report.summary import (
+    RunSummary,
+    add_measured_speeds,
+    add_row_shares,
+    compute_run_metrics,
+)
 from hf_decentral.sync.handlers.state import Shares
 from hf_decentral.sync.handlers.tally import TrainingTotals
 

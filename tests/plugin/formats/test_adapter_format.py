@@ -2,7 +2,6 @@
 
 import io
 import re
-import socket
 from contextlib import redirect_stderr
 from unittest.mock import patch
 
@@ -17,7 +16,6 @@ from benchmarks.simulated_all_reduce import SimulatedAllReduce
 from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments, QuantizedAllReduce
 from hf_decentral.plugin import lifecycle
 from hf_decentral.plugin.report.format_bits import FormatBits
-from hf_decentral.plugin.report.run_record import RunRecord
 from hf_decentral.sync.allreduce.buckets import get_trainable_shapes
 from hf_decentral.sync.allreduce.choice import RunConditions, are_known_optimizers
 from hf_decentral.sync.allreduce.look_ahead import PENDING
@@ -192,14 +190,13 @@ def test_auto_sends_the_shards_of_fsdp2_below_four_bits():
     assert all(torch.equal(first, own) for own in others)
 
 
-def train(folder, rate, resume=None, variant="lora", is_one_computer=lambda _: False, **changed):
-    """Return a finished Trainer, and what it printed. By default, its link joins two computers."""
+def train(folder, rate, resume=None, variant="lora", **changed):
+    """Return a finished Trainer, and what it printed."""
     how = {"topology": "allreduce", "averaging": "auto", "max_steps": 8, "learning_rate": 1e-3} | changed
     args = DecentralizedTrainingArguments(**runs.settings(folder, **how))
     trainer = DecentralizedTrainer(make_model(variant), args, train_dataset=runs.Rows())
     with (
         patch.object(RunState, "get_link_bandwidth", lambda _: rate),
-        patch.object(RunRecord, "_are_machines_on_one_computer", is_one_computer),
         redirect_stderr(io.StringIO()) as output,
     ):
         trainer.train(resume_from_checkpoint=resume)
@@ -213,7 +210,7 @@ def choose_and_resume(rank, folder):
         bits = 8 * whole.plugin.sent_bytes / 8 / len(join_trained(whole.model))  # no step was in int4
         assert 0.55 < bits < 0.65
         assert re.search(r"auto chose subbit: .* The same loss takes about [\d.]+ times the steps", printed)
-        assert "to the same loss with" in printed and "smaller --averaging" not in printed
+        assert "expect All-Reduce's loss after" in printed and "smaller --averaging" not in printed
     resumed, _ = train(f"{folder}/resumed", SLOW, f"{folder}/whole/checkpoint-6", hosts="1,1")
     assert torch.equal(join_trained(resumed.model), join_trained(whole.model))
     assert all(state[PENDING].any() for state in whole.optimizer.state.values())  # as if it were named
@@ -265,10 +262,9 @@ def test_auto_uses_an_idle_link_from_a_steps_first_pass_on_and_resumes_exactly(t
 
 def report_with_each_optimizer(rank, folder):
     how = {"hosts": "1,1", "averaging": "subbit", "max_steps": 3}
-    how["is_one_computer"] = RunRecord._are_machines_on_one_computer  # decided by the host names
     lifecycle.measure_link_bandwidth = lambda *_: LinkBandwidth(1e9, True)  # as on idle cores
     on_one_computer = train(folder, SLOW, **how)[1]
-    socket.gethostname = lambda: f"host{rank}"
+    lifecycle.measure_link_bandwidth = lambda *_: LinkBandwidth(1.0, False)
     reports = [train(folder, SLOW, optim=optim, **how)[1] for optim in ("adamw_torch", "adafactor")]
     return on_one_computer, *reports
 
@@ -276,9 +272,9 @@ def report_with_each_optimizer(rank, folder):
 @pytest.mark.processes
 def test_the_report_has_a_step_ratio_only_for_a_measured_optimizer(tmp_path):
     on_one_computer, measured, unmeasured = run(2, report_with_each_optimizer, str(tmp_path))[0]
-    assert "no speedup is estimated" in on_one_computer and "as fast" not in on_one_computer
-    assert re.search(r"stock choice .*, or .* to the same loss with", measured)
-    assert "times as fast as the best stock choice (DDP" in unmeasured and "same loss" not in unmeasured
+    assert "not measured" in on_one_computer and "as fast" not in on_one_computer
+    assert re.search(r"as fast as plain DDP to the same loss.*\n  loss .* times the steps", measured)
+    assert "times as fast as plain DDP" in unmeasured and "same loss" not in unmeasured
 
 
 @pytest.mark.processes

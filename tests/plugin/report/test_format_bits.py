@@ -2,14 +2,12 @@
 
 import pytest
 
-from hf_decentral.plugin.report.fastest import Baselines
 from hf_decentral.plugin.report.format_bits import FormatBits
-from hf_decentral.plugin.report.gain import describe_gain
+from hf_decentral.plugin.report.gain import Gain, describe_bound
 from hf_decentral.sync.chooser.step_ratios import (
     Training,
     estimate_format_ratio,
 )
-from hf_decentral.sync.handlers.job_clock import JobTimes
 
 
 def adapter(rank):
@@ -40,8 +38,5 @@ def test_the_gain_counts_an_adapters_further_steps():
     assert adapter(8).get_step_ratio("subbit") > adapter(16).get_step_ratio("subbit") > 1
     assert adapter(16).get_step_ratio("int4") == 1
     assert FULL.get_step_ratio("subbit") == estimate_format_ratio(Training(), "subbit") > 1
-    times = JobTimes({"computing": 5.0}, {"computing": 10.0})
-    gain = describe_gain(times, Baselines({}, {}), step_ratio=1.25)
-    assert gain.startswith("about 2.00 times") and gain.endswith(
-        "or 1.60 to the same loss with 1.25 times the steps"
-    )
+    gain = Gain(5.0, 10.0, step_ratio=1.25)
+    assert describe_bound(gain, "DDP") == "at least 1.6 times as fast as DDP to the same loss"

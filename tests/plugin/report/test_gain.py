@@ -1,4 +1,4 @@
-"""The comparison with one machine. Work moves a clock on by hours, so that real time does not count."""
+"""A job's parts, and its gain by bytes. Work moves a clock on by hours, so that real time does not count."""
 
 import os
 import re
@@ -9,13 +9,18 @@ import torch
 from transformers import TrainerCallback
 
 from hf_decentral.job.config.sources import resolve_settings
+from hf_decentral.plugin import lifecycle
 from hf_decentral.plugin.elastic import ElasticRunLifecycle, make_elastic_handler
-from hf_decentral.sync.handlers import job_clock, tally
+from hf_decentral.plugin.report.gain import Gain, describe_bound
+from hf_decentral.sync.chooser.step_ratios import Training, estimate_gossip_ratio
+from hf_decentral.sync.handlers import job_clock
 from hf_decentral.sync.handlers.config import SyncConfig
-from hf_decentral.sync.handlers.job_clock import JobClock, Lap, estimate_pass_seconds
+from hf_decentral.sync.handlers.job_clock import JobClock
+from hf_decentral.sync.handlers.state import StockJob
+from hf_decentral.sync.transport.link_test import LinkBandwidth
 from tests.job.elastic import hosts
 from tests.job.elastic.loops import Model, prepared, take_step
-from tests.plugin.report.loops import Loop, listen
+from tests.plugin.report.loops import Loop, ScriptedRun, listen
 from tests.processes import OUR_LAUNCHER, run
 from tests.trainer import runs
 
@@ -47,57 +52,92 @@ def _train_on_two_hosts(rank, folder):
     os.environ.update(OUR_LAUNCHER, GROUP_RANK=str(rank // 2), LOCAL_RANK=str(rank % 2))
     log, work = listen(), Work()
     job_clock.read_clock_after_device_sync = work.read
+    # The link carries the gradients in 20 units.
+    lifecycle.measure_link_bandwidth = lambda _, __, size, ___: LinkBandwidth(8 * size / (20 * UNIT), False)
+    loops = []
     for settings in ({}, {"topology": "ring"}):
         loop = Loop(**settings)
         loop.model.register_forward_pre_hook(work.on_forward)
         loop.train(16)
-        loop.figures()
+        loops.append(loop.figures())
         work.seconds = 0.0
     trainer = runs.shallow_trainer(
-        folder, topology="allreduce", averaging="auto", balance="1,1,4", gradient_accumulation_steps=2,
+        folder, topology="allreduce", averaging="int8", balance="1,1,4", gradient_accumulation_steps=2,
         max_steps=16, logging_steps=1, eval_strategy="steps", eval_steps=8, save_strategy="steps",
         callbacks=[work],
     )  # fmt: skip
     trainer.model.lm_head.register_forward_pre_hook(work.on_forward)
     save = trainer.model.save_pretrained
     trainer.model.save_pretrained = lambda *args, **kwargs: (work.spend(10), save(*args, **kwargs))
-    return trainer.train().metrics, "\n".join(record.getMessage() for record in log.buffer)
+    return *loops, trainer.train().metrics, "\n".join(record.getMessage() for record in log.buffer)
 
 
 @pytest.mark.processes
-def test_only_the_passes_grow_on_a_machine_alone(tmp_path):
-    (metrics, said), *others = run(3, _train_on_two_hosts, str(tmp_path))
-    assert not any("alone" in text for _, text in others)
-    # This machine has two of three workers. In the Trainer each takes 2 of 12 rows, and 6 alone.
-    job = (16 * (6 + 2) + 50) / (16 * (2 + 2) + 50)
-    figures = re.findall(r"(\d\.\d\d) times as fast as this machine alone", said)
-    assert figures == ["1.50"] * 4 + ["2.00", f"{job:.2f}"], said
-    assert metrics["sync_speedup"] == pytest.approx(job, rel=1e-3)
-    assert [round(metrics[f"sync_{part}_seconds"] / UNIT) for part in ("evaluation", "checkpoints")] == [
+def test_the_gain_is_the_stock_jobs_fewest_bytes_over_the_link(tmp_path):
+    (plain, gossip, trainer, said), *others = run(3, _train_on_two_hosts, str(tmp_path))
+    assert not any("as fast" in text for *_, text in others)
+    assert "sync_speedup" not in plain
+    # Two machines need to send the gradients only once, although a ring of three workers sends 4/3 of them.
+    ratio = estimate_gossip_ratio(Training(optimizers=3, has_accumadam=False), "ring")
+    assert gossip["sync_speedup"] == pytest.approx(20 / 2 / ratio, rel=1e-3)
+    # The first machine's workers take 2 of 12 rows, and all but the first step follow a log line.
+    assert trainer["sync_speedup"] == pytest.approx(20 / (2 + 2), rel=1e-3)
+    assert [round(trainer[f"sync_{part}_seconds"] / UNIT) for part in ("evaluation", "checkpoints")] == [
         40,
         10,
     ]
+    assert said.count("plain DDP would take at least 2000000 s for its bytes") == 2
+    assert len(re.findall(r"at least \S+ times as fast as plain DDP", said)) == 2 and "alone" not in said
 
 
-def _train_beside_a_larger_machine(rank, folder):
-    os.environ.update(OUR_LAUNCHER, GROUP_RANK=str(min(rank, 1)), LOCAL_RANK=str(rank // 2))
-    log, work = listen(), Work()
-    job_clock.read_clock_after_device_sync = work.read
-    tally.time = type("Time", (), {"perf_counter": lambda: work.read(None)})
-    trainer = runs.shallow_trainer(
-        folder, topology="allreduce", max_steps=16, logging_steps=1, callbacks=[work]
-    )
-    trainer.model.lm_head.register_forward_pre_hook(work.on_forward)
-    return trainer.train().metrics, "\n".join(record.getMessage() for record in log.buffer)
+@pytest.mark.parametrize(
+    ("gain", "words"),
+    [
+        (Gain(1.0, 2.59), "at least 2.5 times as fast as DDP"),
+        (Gain(1.0, 1.09), ""),
+        (Gain(1.0, 0.5), ""),
+        (Gain(1.0, 1.5, step_ratio=1.45), ""),
+        (Gain(1.0, 0.0), ""),
+    ],
+)
+def test_a_bound_is_rounded_down_and_stated_only_if_it_shows_a_gain(gain, words):
+    assert describe_bound(gain, "DDP") == words
+    assert (gain.speedup is None) == (not words)
 
 
-@pytest.mark.processes
-def test_a_run_is_compared_with_its_machine_of_two_workers_too(tmp_path):
-    metrics, said = run(3, _train_beside_a_larger_machine, str(tmp_path))[0]
-    # Each worker takes 2 rows. Alone the first machine's takes 6, and the other's 3 each.
-    both = r"about (\S+) times as fast as machine 1 .*? and (\S+) times as fast as this machine alone"
-    assert re.findall(both, said) == [("1.25", "2.00")] * 2, said
-    assert metrics["sync_speedup_over_fastest"] == pytest.approx((3 + 2) / (2 + 2), rel=1e-3)
+def test_a_link_that_was_too_fast_for_its_test_bounds_nothing(monkeypatch):
+    job = ScriptedRun(monkeypatch, averaging="int8")
+    job.state.link = LinkBandwidth(1.0, True)
+    job.take_steps(20, 1.0)
+    assert "sync_speedup" not in job.report.finish()
+    assert not re.search("as fast|would take", "".join(job.lines)) and "compare" in job.lines[-1]
+
+
+def test_each_step_is_bounded_by_the_link_of_its_time(monkeypatch):
+    job = ScriptedRun(monkeypatch, averaging="int8")
+    job.set_link(sending_seconds=2)
+    job.take_steps(10, 1.0)
+    job.set_link(sending_seconds=22)
+    job.take_steps(1, 1.0)
+    assert job.report.finish()["sync_speedup"] == pytest.approx((9 * 2 + 22) / 10)
+
+
+def test_a_sharded_stock_job_may_send_16_bits_once_a_step(monkeypatch):
+    job = ScriptedRun(monkeypatch, averaging="int8")
+    job.state.stock = StockJob("ZeRO-3", relative_traffic=6.0)
+    job.handler.tally.passes = 4
+    job.set_link(sending_seconds=10)
+    job.take_steps(5, 1.0)
+    assert job.report.finish()["sync_speedup"] == pytest.approx(5)
+    assert "at least 5.0 times as fast as stock ZeRO-3" in job.lines[-1]
+
+
+def test_the_bytes_of_a_scripts_hook_are_not_known(monkeypatch):
+    job = ScriptedRun(monkeypatch, averaging="auto")
+    job.state.script_hook = "the script's PowerSGD hook"
+    job.set_link(sending_seconds=10)
+    job.take_steps(5, 1.0)
+    assert "sync_speedup" not in job.report.finish()
 
 
 def _train_with_a_lighthouse(rank, store):
@@ -108,46 +148,35 @@ def _train_with_a_lighthouse(rank, store):
     for _, batches in plugin.batches(loader, 15):
         work.spend(1)
         take_step(plugin, model, optimizer, batches)
-    plugin.report.finish()
-    said = [record.getMessage() for record in log.buffer]
-    assert plugin.report.record.offer is None  # a fault-tolerant run cannot change its method
-    return said
+    assert "sync_speedup" not in plugin.report.finish()
+    return [record.getMessage() for record in log.buffer]
 
 
 @pytest.mark.python313
 @pytest.mark.processes
-def test_each_host_of_an_elastic_run_compares_with_itself():
+def test_each_host_of_an_elastic_run_says_where_its_time_went():
     for said in hosts.run(3, _train_with_a_lighthouse):
-        assert sum("3.00 times as fast as this machine alone" in line for line in said) == 2, said
-
-
-def test_a_pass_beside_the_exchange_counts_as_an_undisturbed_one():
-    laps = [Lap("forward", 2), Lap("local backward", 4), Lap("forward", 1), Lap("backward", 9)]
-    assert estimate_pass_seconds([*laps, Lap("forward", 7), Lap("optimizer", 5)], [0.5, 0.25]) == (16, 9)
-    assert estimate_pass_seconds([Lap("forward", 1), Lap("backward", 5, preempted=3)]) == (6, 3)
-    # Another program takes half of the processor throughout.
-    assert estimate_pass_seconds([Lap("forward", 2, 1), Lap("backward", 7, 5)]) == (9, 6)
+        assert sum("computing 100%" in line for line in said) == 2, said
+        assert not re.search("as fast|decentral_method", "".join(said))  # it cannot change its method
 
 
 @pytest.mark.parametrize("device", ["cpu", "cuda"])
-def test_waits_and_the_choice_fall_away_and_a_pause_does_not_grow(monkeypatch, device):
+def test_the_clock_splits_the_time_and_seldom_waits_for_a_gpu(monkeypatch, device):
     work, waits, reads = Work(), [0.0, 0.0], set()
     monkeypatch.setattr(job_clock, "time", type("Time", (), {"perf_counter": lambda: work.seconds}))
     monkeypatch.setattr(job_clock, "read_clock_after_device_sync", lambda _: reads.add(step) or work.seconds)
     clock = JobClock(0.0, torch.device(device), lambda: waits)
     for step in range(40):
-        work.spend(1 + {0: 30, 4: 50, 9: 70}.get(step, 0))  # warm-up, the choice, a pause
+        work.spend(1)
         with clock.time_part("backward"):
             work.spend(2 + 3)
             waits = [waits[0] + 2 * UNIT, waits[1] + UNIT]
         work.spend(1)
         clock.end_lap("optimizer")
-        clock.end_step(2, (), has_chosen=step == 4)
-    spent, alone = (
-        {k: round(x / UNIT) for k, x in own.items() if abs(x) > UNIT} for own in clock.read_job_times()
-    )
-    assert spent == {"computing": 40 * 4 + 100, "waiting": 80, "collectives": 40, "start": 50}
-    assert alone == {"computing": 40 * 7 + 100}
+        assert clock.end_step(has_new_method=step == 4) == 7 * UNIT
+    spent = {part: seconds / UNIT for part, seconds in clock.read_job_times().items() if seconds}
+    assert spent == {"computing": 40 * 4, "waiting": 80, "collectives": 40}
+    assert set(clock.first_passes) == {(UNIT, 2 * UNIT)}
     assert device == "cpu" or reads == {*range(20), 33, 34}  # the other steps do not wait for a GPU
 
 
@@ -158,13 +187,13 @@ def test_the_early_line_waits_until_a_lost_machine_is_back(monkeypatch):
         {"lighthouse": "localhost", "slot": 0, "slots": 2, "topology": "allreduce"}, {}
     )
     handler, model = make_elastic_handler(settings, SyncConfig(1)), torch.nn.Linear(1, 1)
-    lifecycle, optimizer = ElasticRunLifecycle(handler, settings), torch.optim.SGD(model.parameters())
+    life, optimizer = ElasticRunLifecycle(handler, settings), torch.optim.SGD(model.parameters())
     handler.tally.register_statistics_hooks(optimizer, handler.traffic.read_counters)
-    lifecycle.start(model, torch.device("cpu"))
+    life.start(model, torch.device("cpu"))
     counts = []
     for handler.slots in ([0], [0, 1]):
         for _ in range(20):
             optimizer.step()
         counts.append(sum("a step takes" in line for line in lines))
-    lifecycle.report.discard_statistics()
+    life.report.discard_statistics()
     assert counts == [0, 1]

@@ -8,6 +8,7 @@ import logging
 import os
 import socket
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -24,10 +25,10 @@ from hf_decentral.job.checkpoint.disks import warn_if_disks_not_shared
 from hf_decentral.job.config.sources import resolve_settings
 from hf_decentral.plugin.elastic import ElasticRunReport
 from hf_decentral.plugin.report import run_record
-from hf_decentral.plugin.report.figures import compute_run_metrics
 from hf_decentral.plugin.report.final_report import format_report
+from hf_decentral.plugin.report.gain import Gain
 from hf_decentral.plugin.report.start_line import describe_loop_optimizer, describe_run
-from hf_decentral.plugin.report.summary import RunSummary, add_row_shares
+from hf_decentral.plugin.report.summary import RunSummary, add_row_shares, compute_run_metrics
 from hf_decentral.script_patches import plain_loop
 from hf_decentral.sync.allreduce import reduction
 from hf_decentral.sync.codecs.gradients.formats import build_format
@@ -37,7 +38,8 @@ from hf_decentral.sync.handlers.job_clock import JobTimes
 from hf_decentral.sync.handlers.tally import HostFaultCounts, TrainingTotals
 from hf_decentral.sync.transport.collectives import WorkerPosition
 from hf_decentral.sync.transport.link_test import LinkBandwidth
-from hf_decentral.utils.launched import VARIABLE, LaunchInfo
+from hf_decentral.trainer.evaluation.limits import Freedom, Limit
+from hf_decentral.utils.launched import LaunchInfo
 from hf_decentral.utils.log import print_notice_once, print_status
 from tests.plugin.report.loops import Loop, listen
 from tests.processes import run
@@ -124,18 +126,7 @@ def lines(*args, **more):
     return format_report(measured, compute_run_metrics(measured))
 
 
-def estimate_ddp(link):
-    metrics = compute_run_metrics(summarize(4.0, link))
-    return [round(metrics[f"ddp_step_seconds_{end}"], 2) for end in ("min", "max")]
-
-
-def test_the_estimate_of_ddp_claims_only_what_the_link_test_allows():
-    # DDP's megabyte fits into one bucket, so its 3 s begin only after the 0.6 s of computing.
-    assert "would take 3.6 s to 3.62 s a step" in lines(4.0, LinkBandwidth(8e6 / 3, False))
-    assert estimate_ddp(LinkBandwidth(8e6 / 3, True)) == pytest.approx([0.6, 3.625], abs=0.006)
-    assert "would take" not in lines(4.0, LinkBandwidth(8e6 / 3, True))  # that range includes our own step
-    # 1 ms of transfer does not explain a wait of 400 ms, so DDP may have that wait too.
-    assert estimate_ddp(LinkBandwidth(1e9, False)) == [0.61, 1.01]
+def test_the_report_has_the_bytes_the_waits_the_link_and_the_faults():
     text = lines(4.0, LinkBandwidth(1e9, True), faults=HostFaultCounts(2, 1, 0, 12.0))
     for part in (
         "125 kB per machine",
@@ -148,30 +139,32 @@ def test_the_estimate_of_ddp_claims_only_what_the_link_test_allows():
     assert "survived 2 lost machines, 1 join; paused for 12 s" in text
 
 
-def test_the_estimate_of_ddp_takes_the_rate_of_one_connection(monkeypatch):
-    def estimate(**measured):
-        monkeypatch.setenv(VARIABLE, LaunchInfo(**measured).to_environment()[VARIABLE])
-        return estimate_ddp(LinkBandwidth(1e9, False))
+def test_an_ordinary_report_has_few_rows(monkeypatch):
+    monkeypatch.setenv(*LaunchInfo(names=["a", "b"], round_trip=0.05).to_environment().popitem())
+    times = JobTimes(computing=9.13, waiting=1.87)
+    run = summarize(1.7, LinkBandwidth(2e6, False), times=times, is_trainer=True, chosen_format="int4")
+    run = replace(run, gain=Gain(10.0, 39.9), compute_seconds={0: 0.8, 1: 0.8})
+    run = add_row_shares(run, [{0: 4, 1: 4}], [0, 1])
+    assert format_report(run, compute_run_metrics(run)).splitlines() == [
+        "hf-decentral: train() took 11 s.",
+        "  time      11 steps, 1 s each; computing 83%, waiting 17%",
+        "  gain      the steps were at least 3.9 times as fast as plain DDP, by its bytes; "
+        "`hf-decentral compare` times it and one machine",
+        "  sent      125 kB per machine and step in int4; DDP sends 8.0 times as much",
+    ]
 
-    assert estimate(one_connection=8e6 / 3) == [3.6, 4]
-    # The launcher's test of one connection ended before it lost a packet. TCP keeps 9 Mbit/s there.
-    assert estimate(one_connection=1e9, round_trip=0.05, loss=0.001) == [0.61, 1.89]
 
-
-def test_a_run_that_gains_little_gets_the_cause_and_advice(monkeypatch):
-    def advice(part="waiting", alone=10.0, seconds=(0.5, 0.5), rate=1e9, **more):
-        times = JobTimes.add_up()
-        times.spent["computing"], times.alone["computing"] = 5.0, alone
-        times.spent[part] += 5.0
+def test_a_large_part_beside_computing_gets_its_cause_and_advice(monkeypatch):
+    def advice(part="waiting", lost=5.0, seconds=(0.5, 0.5), rate=1e9, **more):
+        times = JobTimes(computing=10.0 - lost)
+        times[part] += lost
         totals = [[TrainingTotals(11, 10.0, 5.0, 1.25e6, 1e7, own)] for own in seconds]
         link, names = LinkBandwidth(rate, False), {0: "a", 1: "b"}
         run = RunSummary("machine", totals, dict(enumerate(seconds)), names, link, times=times, **more)
-        text = format_report(run, compute_run_metrics(run))
-        assert f"{alone / 10:.2f} times as fast as this machine alone" in text
-        return text.partition("advice")[2]
+        return format_report(run, compute_run_metrics(run)).partition("advice")[2]
 
-    assert not advice(alone=12.0) and "round trips" in advice(alone=11.9)
-    assert "take over little" in advice("computing")
+    assert not advice(lost=1.9) and "round trips" in advice(lost=2.1)
+    assert not advice("computing")
     assert "b computes for longer, so try balance=speed" in advice(seconds=(0.5, 1.0))
     assert "balance" not in advice(seconds=(1.0, 0.5))
     assert "evaluation took 50%" in advice("evaluation") and "save less" in advice("checkpoints")
@@ -203,8 +196,18 @@ def test_the_bytes_of_evaluations_and_checkpoints_are_named():
 
 def test_what_is_not_known_is_left_out():
     untimed = lines(None, LinkBandwidth(1e9, False)).splitlines()[1:]
-    assert [row.split()[0] for row in untimed] == ["gain", "sent", "link"] and "unknown" in untimed[0]
-    assert [row.split()[0] for row in lines(1.0, None, is_complete=False).splitlines()[1:]] == ["waiting"]
+    assert [row.split()[0] for row in untimed] == ["gain", "sent", "link"] and "compare" in untimed[0]
+    incomplete = lines(1.0, None, is_complete=False).splitlines()[1:]
+    assert [row.split()[0] for row in incomplete] == ["waiting", "gain"] and "not measured" in incomplete[1]
+
+
+@pytest.mark.parametrize("attached", [False, True])
+def test_a_notice_of_all_machines_appears_once_in_the_terminal(monkeypatch, caplog, attached):
+    print_notice_once.cache_clear()
+    caplog.set_level("INFO", "hf_decentral")
+    monkeypatch.setenv(*LaunchInfo(attached=attached).to_environment().popitem())
+    Limit(Freedom.AHEAD, "a layer may keep state").announce()
+    assert ("batches stay on their worker" in caplog.text) != attached
 
 
 def test_the_final_model_is_announced_where_it_goes(caplog):
@@ -263,9 +266,7 @@ def test_every_run_reports_once_what_crossed_between_hosts(tmp_path):
     (seen, said), *others = run(3, _three_workers_on_two_hosts, str(tmp_path))
     assert not [line for _, lines in others for line in lines if "hf-decentral" in line]
     assert sum("3 workers on 2 machines" in line for line in said) == 5
-    reports = [line for line in said if "; a step takes " in line and "\n  time " in line]
-    # Not the run that is DDP itself, nor the one that lacks a machine's figures.
-    assert ["best stock choice (DDP" in text for text in reports] == [False, True, True, True, True, False]
+    assert sum("\n  time " in line for line in said) == 6
     assert said.count("hf-decentral: Optimizer: Adam.") == 4  # each loop
     ddp = 4 / 3 * GRADIENT_BYTES  # one edge of the ring leaves each host
     # In gossip on three workers, one worker of each host sends to the other host.
@@ -273,7 +274,7 @@ def test_every_run_reports_once_what_crossed_between_hosts(tmp_path):
         assert seen[name]["sync_ddp_bytes_per_step"] == pytest.approx(ddp)
         assert seen[name]["sync_bytes_per_step"] == pytest.approx(sent, rel=0.2 * (name == "int4"))
         assert seen[name]["sync_slowest"] == 1 and seen[name]["sync_wait_share"] > 0
-        assert ("sync_ddp_step_seconds_min" in seen[name]) == (name != "plain")
+    assert "sync_speedup" not in seen["plain"]
     assert seen["trainer"]["sync_bytes_per_step"] == seen["again"]["sync_bytes_per_step"] > 0
     assert "no figures came from machine 1" in said[-1] and "sync_bytes_per_step" not in seen["alone"][0]
 

@@ -38,7 +38,7 @@ def _train_on_two_hosts(rank, folder):
     with patch.object(lifecycle, "measure_link_bandwidth", return_value=LinkBandwidth(10.0, False)):
         assert train_with_and_without_report(folder, AUTO).chosen_formats == ["split"]
         shares = train_with_and_without_report(folder, SAME_BATCH).shares
-    assert shares.is_balanced and sum(shares.pass_sizes) == pytest.approx((0.75, 0.25)[rank])
+    assert shares.is_balanced and shares.has_fixed_speeds
     state = train_with_and_without_report(folder, {"topology": "ring", "max_steps": 2})
     assert state.machines.num_hosts == 2 and state.machines.rank == rank
     return state.upload, state.download, state.round_trip

@@ -14,7 +14,6 @@ from datasets import Dataset
 from hf_decentral import DecentralizedError
 from hf_decentral.errors import MismatchError, SettingsError
 from hf_decentral.job.config.sources import resolve_settings
-from hf_decentral.sync.handlers.job_clock import JobClock
 from hf_decentral.utils.launched import LaunchInfo
 from tests import processes
 from tests.job.balance import cases
@@ -116,25 +115,6 @@ def test_each_worker_computes_only_its_share(shared):
     assert rows["drop_last"] == ([4, 4] if is_pair else [3, 3, 2])
     assert rows["no accumulation"] == ([3, 3] if is_pair else [2, 2, 2])
     assert rows["in-batch negatives"] == ([4, 4] if is_pair else [4, 2, 2])
-
-
-def estimate_time_alone(rank, folder, hosts):
-    scales, end_step = [], JobClock.end_step
-    JobClock.end_step = lambda clock, scale, *rest: (scales.append(scale), end_step(clock, scale, *rest))
-    make_trainer(
-        folder, cases.SumOverLabels, ROWS, {"max_steps": 2}, {"hosts": hosts, "averaging": "int8"}
-    ).train()
-    return scales
-
-
-@pytest.mark.parametrize(("hosts", "expected"), [("1,1", 8 / 4), ("1,2", 8 / 3), ("2,1", 4 / 3)])
-@pytest.mark.processes
-def test_the_report_compares_with_the_same_rows_on_the_first_machine(tmp_path, hosts, expected):
-    """Alone, each of that machine's workers would compute this many times its present rows."""
-    workers = sum(map(int, hosts.split(",")))
-    assert processes.run(workers, estimate_time_alone, str(tmp_path), hosts)[0] == pytest.approx(
-        [expected] * 2
-    )
 
 
 SAVES = {"save_strategy": "steps", "save_steps": 1, "optim": "adamw_torch", "learning_rate": 0.01}

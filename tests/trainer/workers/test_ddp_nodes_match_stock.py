@@ -17,7 +17,7 @@ from torch.utils.data import IterableDataset
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
 from hf_decentral.errors import CheckpointError
-from hf_decentral.plugin.report.advice import describe_parts, explain_small_gain
+from hf_decentral.plugin.report.advice import describe_parts, explain_largest_part
 from hf_decentral.sync.handlers.job_clock import JobTimes
 from hf_decentral.sync.transport.script_totals import script_collectives
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
@@ -173,7 +173,7 @@ def test_twin_nodes_equal_the_stock_job(tmp_path):
 def report_and_read_after_a_kill(rank, folder):
     os.environ["GROUP_RANK"] = str(rank // 2)
     trainer = train(folder, **NODES)
-    times = JobTimes(defaultdict(float, computing=1, collectives=9), defaultdict(float, computing=2))
+    times = JobTimes(computing=1, collectives=9)
     reports = []
     for communicate in (
         lambda: list(trainer.get_train_dataloader()),
@@ -181,7 +181,7 @@ def report_and_read_after_a_kill(rank, folder):
     ):
         script_collectives.seconds = script_collectives.dispatch_seconds = 0.0
         communicate()
-        reports.append(f"{describe_parts(times)}; {explain_small_gain(times, [])}")
+        reports.append(f"{describe_parts(times)}; {explain_largest_part(times, [])}")
     dist.barrier()
     if rank:
         os._exit(0)

@@ -1,4 +1,4 @@
-"""On a clock that only passes advance, the reported gain is the true one, and speeds ignore the lengths."""
+"""On a clock that only passes advance, the reported speeds ignore the lengths."""
 
 import time
 from functools import partial
@@ -8,13 +8,11 @@ import pytest
 import torch
 
 from hf_decentral.job.balance import reader
-from hf_decentral.plugin.report.fastest import Baselines
-from hf_decentral.plugin.report.gain import describe_doubt, describe_padding
+from hf_decentral.plugin.report.final_report import format_report
+from hf_decentral.plugin.report.summary import RunSummary, compute_run_metrics
 from hf_decentral.sync.chooser.step_timer import StepTimer, TimedStep
-from hf_decentral.sync.handlers import job_clock
-from hf_decentral.sync.handlers.job_clock import JobClock, Lap, estimate_pass_seconds
 from hf_decentral.sync.handlers.state import Shares
-from hf_decentral.sync.handlers.token_totals import TokenTotals
+from hf_decentral.sync.handlers.tally import TokenTotals, TrainingTotals
 from tests import processes
 from tests.job.balance.cases import Clock
 from tests.job.balance.fallbacks import record_fallback_warnings
@@ -75,34 +73,11 @@ def test_speeds_are_learned_in_tokens_and_a_harmful_sharing_ends(tmp_path):
     processes.run(2, check_speeds, str(tmp_path))
 
 
-@pytest.mark.parametrize("sizes", [[4000, 3000, *[100] * 8], [*[100] * 8, 3000, 4000], [100, 900] * 5])
-def test_the_time_alone_follows_each_steps_tokens(monkeypatch, sizes):
-    monkeypatch.setattr(job_clock, "read_clock_after_device_sync", lambda _: Clock.now)
-    monkeypatch.setattr(job_clock, "_read_preempted_seconds", lambda: 0.0)
-    clock = JobClock(Clock.now, torch.device("cpu"), lambda: (0.0, 0.0))
-    for step, tokens in enumerate(sizes):
-        scale = 2 + step % 3
-        advance(tokens / scale)
-        clock.end_lap("backward")
-        clock.end_step(scale, [1 / scale], has_chosen=step == 5, tokens=tokens)
-    assert sum(clock.read_job_times().alone.values()) == pytest.approx(sum(sizes))
-
-
-def test_passes_never_count_for_longer_than_they_took():
-    assert estimate_pass_seconds([Lap("local backward", 9), Lap("backward", 1)]) == (10, 10)
-
-
-def test_the_gain_is_split_into_padding_and_machines():
-    tokens, times = TokenTotals(), job_clock.JobTimes.add_up()
-    tokens.add_step(stock_tokens=900, stock_passes=4, tokens=675, passes=5, overhead=25)
-    times.spent["computing"], times.alone["computing"] = 4, 10
-    assert describe_padding(times, Baselines({}, {}, saved_share=tokens.saved_time_share), tokens) == (
-        "regrouping by length saved 25% of the padded tokens; "
-        "the gain is 1.25 from that, times 2.00 from more machines"
-    )
-    assert describe_doubt(True, tokens).startswith("rough")
-    assert describe_doubt(False, tokens).startswith("unknown")
-    assert not describe_doubt(True, TokenTotals())
+def test_the_report_gives_the_padding_that_was_saved():
+    for tokens, words in (TokenTotals(900, 675), "saved 25% of the padded tokens"), (TokenTotals(), ""):
+        run = RunSummary("worker", [[TrainingTotals(11, 10.0)]], {}, {}, saved_padding=tokens.saved_share)
+        text = format_report(run, compute_run_metrics(run))
+        assert words in text and ("padding" in text) == bool(words)
 
 
 def test_auto_predicts_an_average_step_and_not_the_shortest():
