@@ -6,50 +6,31 @@ with `hf-decentral bench`. Needs root and iproute2.
     python benchmarks/check_planner.py --output_dir found                # about an hour
     python benchmarks/check_planner.py --output_dir found --only 4 7     # two clusters of the list
     python benchmarks/check_planner.py --output_dir found --show         # print the results so far
-    python benchmarks/check_planner.py --output_dir found --auto         # about five minutes
-
-With --auto, it times `topology=auto` and each gossip among which that chooses, on six jobs whose passes
-sleep. A time to the loss is a measured step time multiplied by the package's step ratio.
 """
 
 from __future__ import annotations
 
 import json
-import os
 import subprocess
 import sys
-import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import median
 from typing import Any, NamedTuple
 
-import torch
-from accelerate import Accelerator
 from rich.console import Console
 from rich.table import Table
 from tqdm import tqdm
 from transformers import HfArgumentParser
 
-from hf_decentral import AccumAdam, DecentralizedPlugin, plan
+from hf_decentral import plan
 from hf_decentral.job.config.strategy import ALLREDUCE
 from hf_decentral.job.planner import measured
-from hf_decentral.job.planner.job import Job
-from hf_decentral.job.planner.planning import (
-    USUAL_TOPOLOGY,
-    choose_prediction,
-    list_automatic_gossip,
-)
+from hf_decentral.job.planner.planning import choose_prediction
 from hf_decentral.job.planner.predict import Prediction
-from hf_decentral.job.planner.stream import TOPOLOGY
-from hf_decentral.plugin.running_job import add_step_time, read_job
-from hf_decentral.plugin.trial import TRIAL_STEPS
 from hf_decentral.sync.chooser.ranking import TIE_RATIO
 from hf_decentral.sync.codecs.gradients.formats import PLAIN
-from hf_decentral.sync.gossip.averaging import is_stream
-from hf_decentral.tools.bench.launch import run_workers
-from hf_decentral.tools.bench.namespaces import NamespaceHosts
 from hf_decentral.tools.bench.variants import TABLE
 from hf_decentral.utils import pictures
 from hf_decentral.utils.files import read_yaml_or_json
@@ -58,11 +39,6 @@ DEFAULT_PLAN = Path(__file__).resolve().parent / "plans" / "planner.yaml"
 VARIANTS = ("ddp_tuned", "allreduce+int4", "complete", "ring", "aer", "aer+bf16", "aer+int8")
 MULTI_WORKER_VARIANTS = ("hierarchical",)  # these duplicate other variants if every host has one worker
 BEST = 3
-AUTO_JOBS = ((2, 0.05), (4, 2), (2, 8), (4, 16), (2, 25), (4, 40))
-"""The machines of each job, and the bits that their links carry for a parameter and step."""
-STEP_SECONDS, LAYERS, WIDTH = 0.25, 4, 384
-_TIMED_SECONDS, _HOPELESS_STEPS = 3.0, 50
-_BURST_STEPS = 100  # in which a burst of the slowest link could hide a stream that sends too much
 
 
 @dataclass
@@ -75,7 +51,6 @@ class Arguments:
     seconds: float = field(default=60.0, metadata={"help": "how long each cluster is calibrated"})
     force: bool = field(default=False, metadata={"help": "accept disturbed calibrations too"})
     show: bool = field(default=False, metadata={"help": "only print the existing results"})
-    auto: bool = field(default=False, metadata={"help": "check topology=auto; --only then counts its jobs"})
 
 
 class Comparison(NamedTuple):
@@ -283,98 +258,13 @@ def plot_results(clusters: dict[str, ClusterResult], path: Path) -> None:
     pictures.save_figure(figure, path)
 
 
-def time_gossip(topology: str, averaging: str | None = None) -> tuple[dict[str, Any], Job]:
-    """Train a tiny model, and return the method's step time and step ratio, with the job. Collective."""
-    accelerator = Accelerator(cpu=True)
-    plugin = DecentralizedPlugin(topology, averaging=averaging).attach(accelerator)
-    torch.manual_seed(0)
-    model: Any = torch.nn.Sequential(*(torch.nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(LAYERS)))
-    model, optimizer = accelerator.prepare(model, AccumAdam(model.parameters()))
-    torch.manual_seed(accelerator.process_index)
-
-    def time_steps(count: int) -> float:
-        began = time.perf_counter()
-        for _ in range(count):
-            time.sleep(STEP_SECONDS)
-            accelerator.backward(model(torch.randn(4, WIDTH)).square().mean())
-            optimizer.step()
-            optimizer.zero_grad()
-        return (time.perf_counter() - began) / count
-
-    time_steps(2 + TRIAL_STEPS * (topology == "auto"))
-    # Two steps of aer include one exchange of each machine, which is enough if that takes long.
-    transfer = 32 * LAYERS * WIDTH**2 / plugin.handler.state.get_link_bandwidth()
-    is_slow = not is_stream(plugin.averaging) and transfer > _TIMED_SECONDS
-    if transfer > _HOPELESS_STEPS * STEP_SECONDS:
-        time_steps(_BURST_STEPS)
-    own = time_steps(2 if is_slow else round(_TIMED_SECONDS / STEP_SECONDS))
-    seconds = sum(plugin.handler.gather(own)) / plugin.workers
-    job = read_job(plugin.handler.state, plugin.handler.optimizers, range(plugin.workers))
-    ratio = job.estimate_step_ratio(plugin.topology, plugin.averaging)
-    plugin.handles[0].wait_for_exchange()
-    plugin.report.discard_statistics()
-    return {"averaging": plugin.averaging, "seconds": seconds, "ratio": ratio}, job
-
-
-def time_job(bits: float, path: Path) -> None:
-    """Time ``auto`` and then its candidates, as one machine of a job. The first one writes the results."""
-    chosen, job = time_gossip("auto")
-    rows = [chosen]
-    for candidate in list_automatic_gossip(add_step_time(job, STEP_SECONDS)):
-        name = candidate.averaging
-        if is_stream(name):
-            rows.append(time_gossip(TOPOLOGY, name)[0])
-        elif 16 / bits < _HOPELESS_STEPS:  # else one exchange, even in bf16, would take minutes
-            rows.append(time_gossip(USUAL_TOPOLOGY, name)[0])
-    if os.environ["RANK"] == "0":
-        path.write_text(json.dumps(rows), encoding="utf-8")
-    torch.distributed.barrier()
-    os._exit(0)  # a normal exit would average the weights over the slow link
-
-
-def check_auto(arguments: Arguments, numbers: Sequence[int]) -> None:
-    """Launch each job that has no result yet, and print how far ``auto`` is from the best gossip."""
-    table = Table("machines", "bits", "gossip", "ms a step", "step ratio", "behind the best")
-    gaps = []
-    for number in numbers:
-        machines, bits = AUTO_JOBS[number]
-        path = Path(arguments.output_dir) / f"auto_{machines}_machines_{bits}_bits.json"
-        if "RANK" in os.environ:
-            time_job(bits, path)
-        if not (path.exists() or arguments.show):
-            path.parent.mkdir(parents=True, exist_ok=True)
-            kilobits = bits * LAYERS * WIDTH**2 / STEP_SECONDS / 1e3
-            flags = ["--auto", "--output_dir", arguments.output_dir, "--only", str(number)]
-            with NamespaceHosts([f"{kilobits:.0f}kbit"] * machines) as hosts:
-                run_workers(hosts, 1, [sys.executable, __file__, *flags])
-        if not path.exists():
-            continue
-        rows = json.loads(path.read_text(encoding="utf-8"))
-        to_loss = [row["seconds"] * row["ratio"] for row in rows]
-        behind = [seconds / min(to_loss[1:]) - 1 for seconds in to_loss]
-        gaps.append(behind[0])
-        for row, gap in zip(rows, behind, strict=True):
-            name = "auto: " * (row is rows[0]) + row["averaging"]
-            figures = f"{1e3 * row['seconds']:.0f}", f"{row['ratio']:g}", f"{gap:+.1%}"
-            table.add_row(str(machines), str(bits), name, *figures)
-        table.add_section()
-    Console(width=124).print(table)
-    print(f"plain and bf16 are left out where one exchange takes more than {_HOPELESS_STEPS} steps")
-    if gaps:
-        print(f"auto's time to the loss: at most {max(gaps):+.1%} from the best")
-
-
 def main() -> None:
     """Measure the clusters that have no result yet, and report all results."""
     arguments: Arguments = HfArgumentParser(Arguments, description=__doc__).parse_args_into_dataclasses()[0]
-    cases: Any = AUTO_JOBS if arguments.auto else read_yaml_or_json(Path(arguments.plan))
+    cases: Any = read_yaml_or_json(Path(arguments.plan))
     numbers = range(len(cases)) if arguments.only is None else arguments.only
     if wrong := [number for number in numbers if not 0 <= number < len(cases)]:
-        listed = "--auto" if arguments.auto else arguments.plan
-        sys.exit(f"--only {wrong}: {listed} has clusters 0 to {len(cases) - 1}")
-    if arguments.auto:
-        check_auto(arguments, numbers)
-        return
+        sys.exit(f"--only {wrong}: {arguments.plan} has clusters 0 to {len(cases) - 1}")
     chosen = [cases[number] for number in numbers]
     folder = Path(arguments.output_dir)
     failed = []

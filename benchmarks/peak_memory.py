@@ -31,6 +31,7 @@ from transformers import (
 )
 
 from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments
+from hf_decentral.features.auto.formats import FormatChooser, Gradients
 
 
 class GradientReader(TrainerCallback):
@@ -88,6 +89,11 @@ def measure_both_runs(flags: argparse.Namespace, passes: int, is_stock: bool) ->
         return [measure_peak(build_trainer(flags, folder, passes, is_stock), start) for start in starts]
 
 
+def begin_in_int4(chooser: FormatChooser) -> None:
+    chooser.needs_first_format = False
+    chooser._mean.try_format("int4")
+
+
 def main() -> None:
     """Print a line for each run."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
@@ -107,9 +113,8 @@ def main() -> None:
     say = PartialState().print
     for passes in flags.passes:
         with (
-            patch("hf_decentral.sync.allreduce.choice.choose_method", lambda *_: flags.then),
-            patch("hf_decentral.sync.allreduce.mean.choose_timed_format", lambda *_: ("int4", False)),
-            patch("hf_decentral.sync.handlers.state.RunState.get_link_bandwidth", lambda _: 1e6),
+            patch.object(FormatChooser, "choose_first_format", begin_in_int4),
+            patch.object(Gradients, "list_candidates", lambda own, _: [own.describe(flags.then)]),
         ):
             peaks = [measure_both_runs(flags, passes, is_stock) for is_stock in (True, False)]
         for run, stock, ours in zip(("new", "resumed"), *peaks, strict=True):

@@ -13,7 +13,7 @@ from hf_decentral.tools.bench.namespaces import NamespaceHosts
 
 MODELS = ("gpt2", "lora", "llama")
 RATES = ("unshaped", "25gbit", "10gbit", "1gbit")
-# By their names in `hf-decentral bench`. `auto` chooses once, so it gets a run for each bandwidth.
+# By their names in `hf-decentral bench`. `auto` follows a change slowly, so each bandwidth gets its own run.
 VARIANTS = {
     "none": "none",
     "ddp": "ddp",

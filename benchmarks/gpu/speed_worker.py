@@ -22,12 +22,11 @@ from accelerate import Accelerator
 from torch.profiler import ProfilerActivity, profile
 from transformers import AutoModelForCausalLM, GPT2Config, LlamaConfig
 
+from benchmarks.format_work import measure_work_seconds
 from benchmarks.gpu.parts import UNSHAPED
 from benchmarks.gpu.speed import RATES, VARIANTS
 from hf_decentral import DecentralizedPlugin
 from hf_decentral.job.planner.units import parse_bit_rate
-from hf_decentral.sync.allreduce.reduction import QuantizedReducer
-from hf_decentral.sync.allreduce.step_model import measure_work_seconds
 from hf_decentral.sync.codecs.gradients.formats import QUANTIZED
 from hf_decentral.sync.transport.collectives import WorkerPosition
 from hf_decentral.sync.transport.stopwatch import read_clock_after_device_sync
@@ -86,9 +85,8 @@ def time_alone(name: str, is_small: bool) -> dict[str, Any]:
         "unfused_accumadam_and_average": updates.unfused,
     }
     position = WorkerPosition(host=0, hosts=2)
-    reducers = [QuantizedReducer(shapes, None, position, GPU)]
     for averaging in ("bf16", *QUANTIZED):
-        seconds[averaging] = measure_work_seconds(reducers, shapes, averaging, position)
+        seconds[averaging] = measure_work_seconds(shapes, averaging, position, GPU)
     return {
         f"{name}-alone-{what}": {"ms": 1000 * taken, "over_adamw": taken / updates.adamw}
         for what, taken in seconds.items()
@@ -193,7 +191,7 @@ def time_method(name: str, method: str, rates: list[str], is_small: bool) -> dic
             optimizer.step()
             optimizer.zero_grad()
 
-    while plugin and plugin.handler.state.choice is None:
+    while plugin and not (plugin.handler.state.choice and plugin.handler.state.choice.is_final):
         step()
     for _ in range(1 if plugin else WARM_STEPS):
         step()
@@ -218,7 +216,7 @@ def time_method(name: str, method: str, rates: list[str], is_small: bool) -> dic
     }
     if plugin:
         state = plugin.handler.state
-        common |= {"choice": state.choice.averaging, "predicted_ms": 1000 * state.choice.step_seconds}
+        common |= {"choice": state.choice.averaging, "printed_ms": 1000 * state.choice.step_seconds}
         common["found_gbit"] = state.link.bits_per_second / 1e9
         plugin.handler.close()
         accelerator.free_memory()

@@ -41,7 +41,7 @@ class BenchCommand(BenchmarkSettings):
     one bucket. decent_dp is the package of the paper's authors, from the extra "rivals" on Python 3.13.
     Formats below 4 bits need --shapes real or scaled. Without netem, --latency uses a relay that cannot fill
     a fast link.
-    allreduce+auto needs --warmup 6 to make its choice.
+    allreduce+auto needs about --warmup 40 to make its choice.
 
     The columns, with their keys in --json:
 

@@ -34,6 +34,7 @@ RUN_VERSION_KEY = "format_version"  # "version" is taken: job.json has the relea
 # The setting by which a changed recipe names its predecessor. A run that began earlier lacks it.
 _FORMER_RECIPE = "former_recipe"
 _ADDED_TO_RECIPES = {"paper_protocol", "accum", "horizon"}
+_TIMELESS_FIGURES = ("averaging", "step_ratio", "obstacle", "needs_known_loop")
 _FIRST_PAPER_VARIANTS = ("allreduce", "aer", "allreduce+int4")
 _NUMBER_WITH_EXPONENT = r"[-+]?(?:\d+\.?\d*|\.\d+)[eE][-+]?\d+"
 _RENAMED_CLUSTER_KEYS = {
@@ -68,7 +69,12 @@ def upgrade_manifest(manifest: Record, folder: Path, any_version: bool) -> Recor
         missing["processes"] = manifest["workers"]
     # Up to 0.8.0, a manifest named neither the link nor who had chosen. A resume keeps such a method.
     missing["chosen_for"] = {"sending_seconds": 0.0, "workers_per_host": None, "by_method": False}
-    return missing | manifest
+    upgraded = missing | manifest
+    figures = (upgraded["chosen_for"] or {}).get("figures", {})
+    if "compute_seconds" in figures:  # Up to 0.10.0, auto's times were predictions, which no run may state.
+        kept = {name: value for name, value in figures.items() if name in _TIMELESS_FIGURES}
+        upgraded["chosen_for"] = upgraded["chosen_for"] | {"figures": kept}
+    return upgraded
 
 
 def read_formats_without_manifest(folder: Path) -> Record:

@@ -7,7 +7,7 @@ The main modules::
     backend.py         the interface to DDP (ddp_backend.py), FSDP (fsdp/) and ZeRO (deepspeed/)
     lifecycle.py       starts a run: finds its machines, measures their link, compares them (comparison.py)
     loop_mixin.py      the plugin's methods for a loop's data, steps and checkpoints
-    auto.py            chooses the method under ``topology="auto"`` (trial.py, stream_choice.py)
+
     balance.py         attaches ``job/balance/``
     elastic.py         attaches ``job/elastic/``
     report/            the startup message, and the report at the end

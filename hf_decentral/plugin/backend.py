@@ -10,6 +10,7 @@ from contextlib import AbstractContextManager
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+import torch
 from accelerate import Accelerator
 from torch import nn
 from torch.optim import Optimizer
@@ -21,6 +22,7 @@ from hf_decentral.job.config.strategy import GPUS
 from hf_decentral.sync.codecs.gradients.formats import PLAIN
 from hf_decentral.sync.handlers.base import CurrentHandler, SyncHandler
 from hf_decentral.sync.replicas.initial_weights import replace_ddp_broadcast
+from hf_decentral.sync.replicas.parameters import view_with_worker_axis
 from hf_decentral.sync.transport.link_test import LinkBandwidth
 from hf_decentral.utils.combinations import BETWEEN_GPUS, ELASTIC, NOT_STOCK, make_refusal
 from hf_decentral.utils.method_wrappers import Method
@@ -79,9 +81,24 @@ class NodeBackend:
         handler.has_full_weights = self.has_full_weights
         self._settings = settings
 
-    def follow_gossip(self, settings: Settings) -> None:
-        """Adapt what is prepared to a handler that has turned from All-Reduce to gossip."""
+    def follow_handler(self, settings: Settings) -> None:
+        """Adapt what is prepared to a run that has moved between All-Reduce and gossip. Collective."""
         self._settings = settings
+
+    def stop_averaging_gradients(self) -> None:
+        """Remove what has averaged the gradients, once gossip has taken their residuals."""
+
+    def average_optimizer_state(self, optimizer: Optimizer) -> None:
+        """Give all workers the mean of their moments, when a run leaves gossip. Collective."""
+        transport = self._handler.messages.transport
+        for state in self.view_optimizer_state(optimizer)["state"].values():
+            for values in filter(torch.is_tensor, state.values()):
+                if values.dim() and values.is_floating_point():
+                    transport.average_(view_with_worker_axis(values, transport))
+                elif values.dim():  # quantized moments cannot be averaged
+                    transport.broadcast_(view_with_worker_axis(values, transport))
+                else:  # a worker may have skipped an update
+                    values.fill_(max(transport.gather(values.item())))
 
     def view_optimizer_state(self, optimizer: Optimizer) -> dict[str, Any]:
         """Return a ``state_dict()`` with the very moments that this process updates."""

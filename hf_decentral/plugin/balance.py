@@ -126,7 +126,6 @@ def create_batch_balancer(
     shares = handler.state.shares
     shares.is_balanced = True
     shares.worker_hosts = list(hosts)
-    shares.pass_tokens.clear()  # of an earlier training
     return BatchBalancer(accelerator, handler, gather, script, worker, speeds), reader
 
 

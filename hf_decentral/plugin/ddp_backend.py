@@ -18,6 +18,7 @@ from accelerate.utils import (
 )
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
 
 from hf_decentral.errors import SettingsError
 from hf_decentral.job.checkpoint.stock_files import StockFiles
@@ -78,6 +79,12 @@ class DDPBackend(NodeBackend):
             return
         if vars(model).pop("_is_accelerate_prepared", False) and model in self._accelerator._models:
             self._accelerator._models.remove(model)
+
+    def average_optimizer_state(self, optimizer: Optimizer) -> None:
+        """Give all workers the mean of their moments, of which each may lack some. Collective."""
+        from hf_decentral.sync.gossip import consensus  # only gossip needs it
+
+        consensus.average_optimizer_state(optimizer, self._handler.messages.transport, divides=False)
 
     def get_worker_group(self) -> Any:
         """Return the node's process group, if the node is one worker."""

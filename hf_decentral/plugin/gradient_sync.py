@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack
 from datetime import timedelta
-from typing import Any
+from functools import partial
+from typing import Any, cast
 
 from accelerate import Accelerator
 from accelerate.utils import DistributedDataParallelKwargs, DynamoBackend
@@ -18,12 +19,13 @@ from torch.optim import Optimizer
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.optimizers.conversion import convert_state_loaded_into_adam
 from hf_decentral.plugin.backend import NodeBackend
+from hf_decentral.plugin.ddp_backend import build_ddp_kwargs
 from hf_decentral.plugin.outside_weights import (
     OutsideWeights,
     make_outside_weights_error,
     select_outside_weights,
 )
-from hf_decentral.sync.allreduce.reducer.join import NodeJoin
+from hf_decentral.sync.allreduce.reducer.join import NodeJoin, close_latest_join
 from hf_decentral.sync.allreduce.reducer.owners import (
     find_synchronizer,
     keep_with_model,
@@ -37,6 +39,7 @@ from hf_decentral.sync.allreduce.reducer.wrapper import (
     attach_synchronizer,
     has_reducer,
     mark_as_gossiping,
+    rebuild_wrapper,
 )
 from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
 from hf_decentral.sync.handlers.base import CurrentHandler, SyncHandler
@@ -108,6 +111,18 @@ class DDPSynchronizerPatches:
             attach_synchronizer(wrapper, self, self._get_or_open_node_exchange_order())
             for synchronizer in self._list_synchronizers([weakref.ref(wrapper)]):
                 synchronizer.has_local_gradients = False  # All-Reduce has averaged any that there are
+
+    def follow_all_reduce(self, models: Sequence[nn.Module]) -> None:
+        """Build the prepared wrappers again, in place, for a run that has left gossip. Collective."""
+        accelerator = self._accelerator
+        close_latest_join()
+        self._node_join = None
+        for wrapper in map(unwrap_compiled, models):
+            if issubclass(type(wrapper), DistributedDataParallel):
+                wrapper = cast(DistributedDataParallel, wrapper)
+                options = build_ddp_kwargs(self._handler, accelerator.ddp_handler, wrapper.module)
+                rebuild_wrapper(wrapper, options.to_kwargs())
+                self._set_up_wrapper(wrapper, options)
 
     @property
     def _accelerator(self) -> Any:
@@ -184,31 +199,32 @@ class DDPSynchronizerPatches:
     ) -> Any:
         accelerator = self._accelerator
         options = accelerator.ddp_handler or DistributedDataParallelKwargs()
-        is_compiled = accelerator.state.dynamo_plugin.backend != DynamoBackend.NO
-
-        def set_up_wrapper(wrapper: DistributedDataParallel) -> None:
-            if not has_reducer(wrapper):
-                return
-            attach_synchronizer(wrapper, self, self._get_or_open_node_exchange_order())
-            self._track_ddp_wrapper(wrapper)
-            synchronizer = find_synchronizer(wrapper)
-            if synchronizer and len(self._current_wrappers) > 1 and self._handler.config.workers > 1:
-                # Each further model gets its own process group, since workers that use different parameters
-                # may send two models' gradient buckets in different orders.
-                synchronizer.averager.group = self._handler.ddp.create_process_group(wrapper)
-            options.register_comm_hook(wrapper)
-            # Scripts for one GPU expect the bare model, so the wrapper must behave like it.
-            if self._settings.same_batch and synchronizer and not is_compiled:
-                wrapper.__class__ = TransparentWrapper
-
         uncompiled = unwrap_compiled(model)
         if isinstance(uncompiled, DistributedDataParallel) and not evaluation_mode:
             self._track_ddp_wrapper(uncompiled)  # an earlier prepare() has wrapped this model
 
         # Accelerate calls register_comm_hook() after it wraps a model in DDP, and before it compiles it.
-        ddp_handler = Overlay(options, register_comm_hook=set_up_wrapper)
+        ddp_handler = Overlay(options, register_comm_hook=partial(self._set_up_wrapper, options=options))
         with temporarily_set_attributes(accelerator, ddp_handler=ddp_handler):
             return original(model, device_placement=device_placement, evaluation_mode=evaluation_mode)
+
+    def _set_up_wrapper(
+        self, wrapper: DistributedDataParallel, options: DistributedDataParallelKwargs
+    ) -> None:
+        if not has_reducer(wrapper):
+            return
+        attach_synchronizer(wrapper, self, self._get_or_open_node_exchange_order())
+        self._track_ddp_wrapper(wrapper)
+        synchronizer = find_synchronizer(wrapper)
+        if synchronizer and len(self._current_wrappers) > 1 and self._handler.config.workers > 1:
+            # Each further model gets its own process group, since workers that use different parameters
+            # may send two models' gradient buckets in different orders.
+            synchronizer.averager.group = self._handler.ddp.create_process_group(wrapper)
+        options.register_comm_hook(wrapper)
+        is_compiled = self._accelerator.state.dynamo_plugin.backend != DynamoBackend.NO
+        # Scripts for one GPU expect the bare model, so the wrapper must behave like it.
+        if self._settings.same_batch and synchronizer and not is_compiled:
+            wrapper.__class__ = TransparentWrapper
 
     @wraps_method(_LAYER, "backward")
     @_disable_dynamo

@@ -24,6 +24,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from hf_decentral.errors import LaunchError, ParameterError, SettingsError
+from hf_decentral.features import load_feature
 from hf_decentral.job.checkpoint.folder import read_manifest
 from hf_decentral.job.checkpoint.model_saves import model_saver
 from hf_decentral.job.checkpoint.preemption import AccelerateLoopSignalHandler
@@ -31,7 +32,7 @@ from hf_decentral.job.checkpoint.progress import CompletedStepCounter
 from hf_decentral.job.config.hosts import has_several_machines
 from hf_decentral.job.config.settings import Settings, SettingsKwargs
 from hf_decentral.job.config.sources import resolve_settings
-from hf_decentral.job.config.strategy import AUTO, GOSSIP, SyncStrategy
+from hf_decentral.job.config.strategy import ALLREDUCE, AUTO, GOSSIP, SyncStrategy
 from hf_decentral.optimizers import ACCUMADAM_NAMES, table
 from hf_decentral.plugin import launch
 from hf_decentral.plugin.backend import NodeBackend, make_stock_settings
@@ -59,8 +60,6 @@ if TYPE_CHECKING:
 
     from hf_decentral.job.checkpoint.stock_files import StockFiles
     from hf_decentral.job.elastic.handler import ElasticHandler
-    from hf_decentral.plugin.auto import TopologyChooser
-    from hf_decentral.plugin.method_switch import MethodSwitch
     from hf_decentral.plugin.report.run_report import RunReport
     from hf_decentral.sync.gossip import Gossip
 
@@ -123,8 +122,9 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
             )
         self._accelerator: Accelerator | None = None
         self.axis: DeviceMesh | None = None
-        self.auto: TopologyChooser | None = None
-        self.method_switch: MethodSwitch | None = None
+        self.auto: Any = None
+        self.method_switch: Any = None
+        self._gossip_handler: SyncHandler | None = None
         self.progress = CompletedStepCounter()
 
     # ---- attaching to an Accelerator ----
@@ -224,7 +224,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         setattr(accelerator, _PLUGIN, self)
 
         if self.settings.has_auto_topology:
-            self._install_topology_chooser(accelerator)
+            self._install_topology_chooser()
         self._synchronizers = DDPSynchronizerPatches(accelerator, self._handler, self.settings, self.backend)
         self._synchronizers.install()
         model_saver.attach(accelerator)
@@ -243,9 +243,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         )
         self._patches.install()
         if self.settings.chooses_method:
-            from hf_decentral.plugin.method_switch import MethodSwitch  # only such a run needs it
-
-            self.method_switch = MethodSwitch(self)
+            self.method_switch = load_feature("method choice")(self)
             self.method_switch.install()
         if self.backend.stock_sharding:
             install_wrappers(accelerator, self._save_stock_sharded_state, self._load_stock_sharded_state)
@@ -260,44 +258,48 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
                 accelerator, self.topology if self._is_topology_set_by_user else None
             )
 
-    def _install_topology_chooser(self, accelerator: Accelerator) -> TopologyChooser:
-        # The import is local, so that runs with a fixed topology do not load the planner.
-        from hf_decentral.plugin.auto import TopologyChooser
-
-        self.auto = TopologyChooser(
-            self.settings, self.workers, accelerator.is_main_process, self._handler.state
+    def _install_topology_chooser(self) -> None:
+        self.auto = load_feature("topology choice")(
+            self.settings, self._handler, self.accelerator.is_main_process
         )
-        self.auto.on_choice = self._handler.tally.discard_trial_steps
-        self.auto.read_waited_seconds = self._handler.traffic.read_waited_seconds_including_script
         self._handler.full_average_context = self.auto.avoid_slow_mean
-        return self.auto
 
-    def continue_with_stream(self, averaging: str, model: nn.Module) -> None:
-        """Turn gradient compression into streamed gossip, while all workers are equal. Collective.
-
-        From then on the run is one with ``topology="auto"`` that has chosen ``averaging``.
-        """
-        earlier = cast(AllReduceHandler, self._handler)
-        models = earlier.models
-        earlier.stop_averaging()
-
+    def turn_to_gossip(self, model: nn.Module) -> Any:
+        """Make the run one of ``topology="auto"``, before :meth:`follow_handler`. Return its chooser."""
         sources = dict(self.settings.sources) | {"averaging": "default"}
         self.settings = replace(self.settings, topology=AUTO, averaging=PLAIN, sources=tuple(sources.items()))
-        config = replace(earlier.config, averaging=PLAIN)
-        self._handler = self._make_handler(config)
-        self._handler.continue_from(earlier)
-        self.report.record.follow_handler(self._handler)
+        if self._gossip_handler is None:
+            self._gossip_handler = self._make_handler(replace(self._handler.config, averaging=PLAIN))
+        self._take_handler(self._gossip_handler)
         self._handler.group_node_processes_into_one_worker(model)
+        self._install_topology_chooser()
+        return self.auto
 
-        chooser = self._install_topology_chooser(self.accelerator)
-        chooser.begin_with_stream(averaging)
-        self._synchronizers.follow_gossip()
-        self.backend.follow_gossip(self.settings)
-        self._patches.follow_gossip(chooser, models)
+    def turn_to_all_reduce(self, handler: SyncHandler) -> None:
+        """Undo :meth:`turn_to_gossip`, once all workers are equal. Then call :meth:`follow_handler`."""
+        self.settings = replace(self.settings, topology=ALLREDUCE, averaging=AUTO_FORMAT)
+        self.auto = None
+        self._take_handler(handler)
+        handler.state.nodes = ()
+        handler.tally.discard_trial_steps()  # the other engine has counted other bytes
+
+    def _take_handler(self, handler: SyncHandler) -> None:
+        handler.continue_from(self._handler)
+        self._handler = handler
+        self.report.record.follow_handler(handler)
+
+    def follow_handler(self, models: Sequence[nn.Module]) -> None:
+        """Prepare these models and their optimizers again, for the run's new engine. Collective."""
+        if self.gossips:
+            self._synchronizers.follow_gossip()
+        else:
+            self._synchronizers.follow_all_reduce(models)
+        self.backend.follow_handler(self.settings)
+        self._patches.follow_handler(self.auto, models)
         self.report.record.follow_method(self.settings)
 
     def follow_checkpoint(self, folder: Path, model: nn.Module) -> None:
-        """Take up the stream of a checkpoint of ``method="auto"``, before it is loaded. Collective."""
+        """Take up the gossip of a checkpoint of ``method="auto"``, before it is loaded. Collective."""
         if self.method_switch is not None and self.settings.chooses_method:
             manifests = self.handler.gather(read_manifest(folder))  # a new machine has no copy yet
             self.method_switch.follow_checkpoint(next(filter(None, manifests), {}), model)
@@ -379,7 +381,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
     def topology(self) -> str:
         """The name of the topology, ``"allreduce"``, or ``"auto"`` until the choice is made."""
         if self.auto is not None and self.auto.chosen is not None:
-            return self.auto.chosen.topology
+            return str(self.auto.chosen.topology)
         return self._topology_object.name if self._topology_object else self.settings.topology
 
     @property
@@ -391,7 +393,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
     def accepts_topology(self, topology: str) -> bool:
         """Return whether this run can resume from a checkpoint that was saved with this topology."""
         if self.auto is not None:
-            return self.auto.accepts_topology(topology)
+            return bool(self.auto.accepts_topology(topology))
         if topology == self.topology:
             return True
         # The default topology is "auto" on several machines but not on one. The same command must still

@@ -42,7 +42,6 @@ from hf_decentral.utils.wrappers import unwrap_compiled
 
 if TYPE_CHECKING:
     from hf_decentral.plugin.arrivals import Arrivals
-    from hf_decentral.plugin.auto import TopologyChooser
 
 CHECKPOINT_METHODS = "save_state", "load_state"
 
@@ -113,7 +112,7 @@ class PrepareAndSavePatches:
         lifecycle: RunLifecycle,
         average_parameters: Callable[[], None],
         check_agreement: Callable[[], None],
-        auto: TopologyChooser | None,
+        auto: Any,
         backend: NodeBackend,
     ) -> None:
         self._accelerator = accelerator
@@ -145,14 +144,15 @@ class PrepareAndSavePatches:
         install_wrappers(self._accelerator, self._wait_for_everyone, _no_sync, self._join_uneven_inputs)
         add_step_listener(self)
 
-    def follow_gossip(self, auto: TopologyChooser, models: Sequence[nn.Module]) -> None:
-        """Register the prepared objects again with a handler that has turned to gossip. Collective.
+    def follow_handler(self, auto: Any, models: Sequence[nn.Module]) -> None:
+        """Register the prepared objects again, with the handler that the run has taken. Collective.
 
         Args:
-            models: those that the handler had under All-Reduce.
+            models: those that the earlier handler had.
         """
         self._topology_chooser = auto
-        self._install_for_gossip()
+        if self._arrivals is None:
+            self._install_for_gossip()
         if not self._backend.sharding:  # a sharded model is known by its optimizer
             self._new_models = list(models)
         self._register_new_objects_with_handler()

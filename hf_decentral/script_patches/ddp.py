@@ -18,6 +18,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from hf_decentral.features.auto.methods import SCRIPT_HOOK, find_compression_obstacle, stay_stock
 from hf_decentral.job.checkpoint.disks import elect_one_writer_per_disk
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.job.config.sources import default_to_all_reduce, resolve_settings
@@ -25,13 +26,11 @@ from hf_decentral.optimizers.conversion import convert_state_loaded_into_adam
 from hf_decentral.plugin.ddp_backend import choose_ddp_bucket_cap_mb
 from hf_decentral.plugin.global_batch import refuse_same_batch_in_loop
 from hf_decentral.plugin.lifecycle import RunLifecycle
-from hf_decentral.plugin.method_switch import SCRIPT_HOOK, find_compression_obstacle, stay_stock
 from hf_decentral.plugin.sync_config import build_sync_config, check_workers_agree
 from hf_decentral.script_patches.flags import DecentralFlagExtractor
 from hf_decentral.script_patches.methods import Method, replace_method
 from hf_decentral.sync.allreduce.reducer.owners import retire_synchronizers
 from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
-from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.replicas.ddp import comm_hook
 from hf_decentral.sync.replicas.initial_weights import replace_ddp_broadcast
 from hf_decentral.sync.replicas.managed_ddp import IS_DDP_MANAGED, mark_ddp_as_managed
@@ -69,14 +68,14 @@ def _select_gpu_of(module: torch.nn.Module) -> None:
         torch.cuda.set_device(gpus[0])
 
 
-def _find_obstacle(handler: SyncHandler, arguments: Mapping[str, Any]) -> str:
+def _find_obstacle(run: RunLifecycle, arguments: Mapping[str, Any]) -> str:
     """Return why ``method=auto`` cannot compress the gradients of a DDP with these arguments, or nothing."""
     group = arguments.get("process_group")
     if arguments.get("device_mesh") or (group is not None and group.size() != dist.get_world_size()):
         return "DDP over a group of its own"
     if arguments.get("skip_all_reduce_unused_params"):
         return "DDP's skip_all_reduce_unused_params"
-    return find_compression_obstacle(handler, arguments["module"])
+    return find_compression_obstacle(run, arguments["module"])
 
 
 class _ReplaceableCommHook:
@@ -125,8 +124,7 @@ class DDPPatches:
         self._run = self._run or self._create_run()
         handler = self._run.handler
         if self._settings.chooses_method:
-            self._run.find_machines(call.arguments["module"])
-            self._stay_stock_for(_find_obstacle(handler, call.arguments))
+            self._stay_stock_for(_find_obstacle(self._run, call.arguments))
         sized = any(call.arguments.get(name) for name in ("bucket_cap_mb", "bucket_cap_mb_list"))
         if not sized:
             call.arguments["bucket_cap_mb"] = choose_ddp_bucket_cap_mb(handler, call.arguments["module"])

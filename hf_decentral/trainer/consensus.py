@@ -59,8 +59,7 @@ class WorkerMetrics:
         self._steps_since_log = 0
         self._logged_bytes = 0.0
         self._logged_seconds = 0.0
-        self._logged_topology: object = None  # The log names each choice of `--topology auto` once.
-        self._logged_averaging = ""  # and each format or stream that the run has chosen
+        self._logged_method: object = None  # The log names each choice of auto once.
 
     def reset_counters(self, plugin: DecentralizedPlugin) -> None:
         """Start counting sent bytes and waiting time."""
@@ -100,7 +99,7 @@ class WorkerMetrics:
         """Set :attr:`entry`, given each worker's mean loss since the last one.
 
         ``with_consensus_distance`` makes the call collective, and adds how far the workers' weights are from
-        their mean. Once ``--topology auto`` has chosen a topology, the next entry also names it.
+        their mean. Once ``auto`` has chosen a method, the next entry also names it.
         """
         if any(self._token_shares):
             shares = [total / self._steps_since_log for total in self._token_shares]
@@ -123,13 +122,13 @@ class WorkerMetrics:
         metrics["waited_seconds"] = waited_seconds - self._logged_seconds
         self._logged_bytes = sent_bytes
         self._logged_seconds = waited_seconds
-        if plugin.auto is not None and plugin.auto.chosen not in (None, self._logged_topology):
-            self._logged_topology = plugin.auto.chosen
-            metrics |= {"topology": plugin.topology, "averaging": plugin.averaging}
         choice = plugin.handler.state.choice
-        if choice is not None and choice.averaging != self._logged_averaging:
-            self._logged_averaging = choice.averaging
-            metrics["averaging"] = choice.averaging
+        method = plugin.auto.chosen if plugin.auto else choice and (choice.topology, choice.averaging)
+        if method and method != self._logged_method and (choice is None or choice.is_final):
+            if plugin.auto or self._logged_method:
+                metrics["topology"] = method[0]
+            metrics["averaging"] = method[1]
+            self._logged_method = method
         self.entry = metrics
 
     def pop_log_entry(self) -> dict[str, Any]:

@@ -31,6 +31,8 @@ def install_for_gossip(trainer: PluginTrainer) -> None:
 @wraps_method(TrainerLayer.GOSSIP_LOSS, "get_batch_samples")
 def _estimate_token_count(trainer: PluginTrainer, original: Method, /, *args: Any, **kwargs: Any) -> Any:
     plugin = trainer.plugin
+    if plugin.method_switch is not None:
+        plugin.method_switch.begin_step()  # before the tokens are counted, which depends on the method
     if not plugin.handler.replicas_differ:  # method=auto may turn to gossip later
         return original(*args, **kwargs)
     # A step must not wait for the others' token counts. An evaluation gathers them, as the stock job does.

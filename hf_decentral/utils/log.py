@@ -22,6 +22,12 @@ def clear_progress_bars() -> AbstractContextManager[None]:
     return tqdm.tqdm.external_write_mode(sys.stderr, nolock=True) if tqdm else nullcontext()
 
 
+def announce(line: str) -> None:
+    """Print a line once in each terminal of the run."""
+    if os.environ.get("LOCAL_RANK", "0") == "0" and not read_launch_info().attached:
+        print_status(f"{PREFIX} {line}")
+
+
 def print_status(line: str) -> None:
     """Log a status line at INFO, and print it on standard error if the log would not show it."""
     with clear_progress_bars():

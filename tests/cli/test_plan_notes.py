@@ -57,5 +57,5 @@ def test_advice_to_change_nothing_says_why_it_passes_over_a_faster_row(typed):
     job = f"{PAPER} --intra-link pcie --steps 600000".split()
     _, out, _ = typed(*job)
     assert out.startswith("Change nothing") and "The table has gossip on aer at 1." in out
-    assert "auto never takes plain gossip" in out
+    assert "auto gossips with your own optimizer" in out
     assert "The table has" not in typed(*PAPER.split())[1]  # in 10,000 steps, gossip needs too many more

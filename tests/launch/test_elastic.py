@@ -6,6 +6,7 @@ import re
 
 import pytest
 
+from tests.features.auto.links import SHORT_TRIAL
 from tests.launch.rig import Machines, needs_namespaces
 from tests.launch.worker_scripts import EXAMPLE, PACED, SLOT
 
@@ -15,11 +16,11 @@ pytestmark = [needs_namespaces, pytest.mark.processes, pytest.mark.python313]
 def test_training_survives_a_killed_machine_which_returns_with_the_same_line(tmp_path):
     with Machines(tmp_path, 3) as machines:
         machines.write("train.py", EXAMPLE.read_text())
-        machines.write("paced.py", PACED)
+        machines.write("paced.py", SHORT_TRIAL + PACED)
         machines.write("recipe.py", "ALPHA = 16")
         machines.write("notes.txt", "1")
         (machines.folders[2] / "recipe.py").write_text("ALPHA = 64")
-        flags = "--max_steps 40 --per_device_train_batch_size 2 --logging_steps 1 --disable_tqdm true"
+        flags = "--max_steps 60 --per_device_train_batch_size 2 --logging_steps 1 --disable_tqdm true"
         flags += " --run_name notes.txt"
         first, victim, last = machines.launch_all(f"--elastic --set comm_timeout=20 paced.py {flags}")
         for launcher in (first, victim, last):
@@ -36,12 +37,10 @@ def test_training_survives_a_killed_machine_which_returns_with_the_same_line(tmp
         machines.wait_until_empty()
     assert first.output.index("in the module recipe") < first.output.index("{'loss'")
     first.expect("  files .*gamma.* in the module recipe.*; beta has another file notes.txt")
-    assert first.output.count("{'loss'") == 40
-    # The machine's speed decides which format wins. But its step must hold the pause, and be the shortest.
-    chosen, estimates = re.search(r"auto chose (\S+): .* would take about (.*)", first.output).groups()
-    found = re.findall(r"([\d.]+) (m?s) in (\w+)", estimates)
-    seconds = {name: float(value) / (1000 if unit == "ms" else 1) for value, unit, name in found}
-    assert 0.2 <= seconds[chosen] <= 1.07 * min(seconds.values()), estimates
+    assert first.output.count("{'loss'") == 60
+    # The machine's speed decides which format wins. But its step must hold the pause.
+    value, unit = re.search(r"auto chose \S+: .* a step takes ([\d.]+) (m?s)", first.output).groups()
+    assert float(value) / (1000 if unit == "ms" else 1) >= 0.2
     assert (machines.folders[0] / "runs/first/model.safetensors").exists()
 
 

@@ -9,6 +9,7 @@ from safetensors.torch import load_file
 from hf_decentral.job.config.sources import resolve_settings
 from hf_decentral.tools.experiments.paper import PUBLISHED
 from tests import warm
+from tests.features.auto.links import SHORT_TRIAL
 from tests.launch.rig import Machines, needs_namespaces
 from tests.manual import ROOT, read_blocks, read_page
 from tests.script_patches.cluster_guide import (
@@ -85,8 +86,8 @@ def test_the_guide_trains_on_two_nodes_of_two_workers(tmp_path):
     )
     with Machines(tmp_path) as machines:
         nodes = [
-            start_node(machines, node, script, GOSSIP_BLOCK, [*LAUNCHES[node], "--max_steps=20"])
-            for node, script in enumerate([SHORT_WAITS + EXAMPLE, late])
+            start_node(machines, node, script, GOSSIP_BLOCK, [*LAUNCHES[node], "--max_steps=60"])
+            for node, script in enumerate([SHORT_WAITS + SHORT_TRIAL + EXAMPLE, SHORT_TRIAL + late])
         ]
         assert [node.end() for node in nodes] == [0, 0], nodes[0].output + nodes[1].output
     output = nodes[0].output
@@ -107,10 +108,10 @@ def test_the_guide_trains_on_two_nodes_of_two_workers(tmp_path):
 @pytest.mark.parametrize("block", ["", FSDP_BLOCK, DEEPSPEED_BLOCK], ids=["ddp", "fsdp", "deepspeed"])
 def test_gradient_compression_keeps_the_optimizer_and_chooses_a_format(tmp_path, block):
     file = DDP_FILE.replace("distributed_type: MULTI_GPU\n", block) if block else DDP_FILE
-    script = SHARDS_ON_CPUS * bool(block) + EXAMPLE
+    script = SHARDS_ON_CPUS * bool(block) + SHORT_TRIAL + EXAMPLE
     with Machines(tmp_path) as machines:
         nodes = [
-            start_node(machines, node, script, COMPRESSION_BLOCK, [*words, "--max_steps=8"], file=file)
+            start_node(machines, node, script, COMPRESSION_BLOCK, [*words, "--max_steps=40"], file=file)
             for node, words in enumerate(LAUNCHES)
         ]
         assert [node.end() for node in nodes] == [0, 0], nodes[0].output + nodes[1].output
@@ -125,14 +126,14 @@ def test_gradient_compression_keeps_the_optimizer_and_chooses_a_format(tmp_path,
 @pytest.mark.processes
 @pytest.mark.parametrize("block", [FSDP_BLOCK, DEEPSPEED_BLOCK], ids=["fsdp", "deepspeed"])
 def test_the_shipped_files_train_sharded_jobs(tmp_path, block):
-    script = EXAMPLE.replace(
+    script = SHORT_TRIAL + EXAMPLE.replace(
         "    trainer.train(", "    print(trainer.accelerator.distributed_type)\n    trainer.train("
     )
     file = read_shipped_file(block.split()[1].lower())
     with Machines(tmp_path) as machines:
         nodes = [
             start_node(
-                machines, node, SHARDS_ON_CPUS + script, "", [*words, *FLAG, "--max_steps=13"], file=file
+                machines, node, SHARDS_ON_CPUS + script, "", [*words, *FLAG, "--max_steps=50"], file=file
             )
             for node, words in enumerate(LAUNCHES)
         ]

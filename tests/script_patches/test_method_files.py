@@ -5,6 +5,7 @@ import yaml
 from safetensors.torch import load_file
 
 from tests import warm
+from tests.features.auto.links import SHORT_TRIAL
 from tests.launch.rig import Machines, needs_namespaces
 from tests.manual import ROOT, read_blocks
 
@@ -37,12 +38,13 @@ def test_a_file_trains_an_unmodified_script_on_two_nodes(tmp_path, method, phras
         (CONFIGS / "auto.yaml").read_text().replace("decentral_method: auto", f"decentral_method: {method}")
     )
     launch = [warm.PYTHON, "-m", "accelerate.commands.launch", "--config_file=job.yaml", "--num_processes=2"]
-    script = [str(EXAMPLE), "--output_dir=out", "--max_steps=13"]
+    script = ["train.py", "--output_dir=out", "--max_steps=50"]
     # No processor is so slow that it would hide this link, and so keep the job the stock job.
     with Machines(tmp_path, rate="2mbit" if method == "auto" else "200mbit") as machines:
         nodes = []
         for rank, folder in enumerate(machines.folders):
             (folder / "job.yaml").write_text(file.replace("192.0.2.1", machines.address(0)))
+            (folder / "train.py").write_text(SHORT_TRIAL + EXAMPLE.read_text())
             nodes.append(machines.start(rank, [*launch, f"--machine_rank={rank}", *script]))
         assert [node.end() for node in nodes] == [0, 0], nodes[0].output + nodes[1].output
     for phrase in phrases:

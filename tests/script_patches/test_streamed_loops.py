@@ -10,7 +10,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from hf_decentral import use_local_weights
-from hf_decentral.plugin.trial import TRIAL_STEPS
+from hf_decentral.features.auto.first_steps import TRIAL_STEPS
 from hf_decentral.script_patches.loop import UnmodifiedScriptPlugin
 from tests.plugin.loops import accelerator, same
 from tests.processes import run_cases

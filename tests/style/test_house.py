@@ -16,6 +16,7 @@ from tests.style.sources import INSIDE, PACKAGE, PATHS, TEXTS, module_name, name
 ROOMS = (
     "errors",
     "utils",
+    "features",
     "migrations",
     "rounds",
     "hook",
@@ -40,6 +41,7 @@ ROOMS = (
     "job.elastic",
     "plugin",
     "trainer",
+    "features.auto",
     "script_patches",
     "run",
     "launch",

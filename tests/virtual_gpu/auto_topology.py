@@ -6,15 +6,15 @@ import torch
 from accelerate import Accelerator
 
 from hf_decentral import DecentralizedPlugin
-from hf_decentral.plugin.trial import TRIAL_STEPS
-from hf_decentral.sync.chooser.step_timer import StepTimer, TimedStep
+from hf_decentral.features.auto.first_steps import TRIAL_STEPS
+from tests.features.auto.links import STEP_SECONDS, long_steps
 from tests.streamed import launched
 from tests.virtual_gpu.install import CARD
 
-WIDTH, STEP_SECONDS = 256, 10.0
+WIDTH = 256
 
 
-@patch.object(StepTimer, "estimate_average_step", lambda *_: TimedStep(STEP_SECONDS, {}))
+@long_steps()
 def choose(bits):
     with launched(bits * WIDTH**2 / STEP_SECONDS):
         accelerator, model = Accelerator(), torch.nn.Linear(WIDTH, WIDTH)

@@ -17,12 +17,13 @@ from benchmarks.simulated_all_reduce import simulate_collectives
 from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments, QuantizedAllReduce
 from hf_decentral.job.elastic.gradient_mean import GradientAverager, ScalarsSentWithGradients
 from hf_decentral.job.elastic.group import HostGroup
-from hf_decentral.sync.allreduce.choice import RunConditions
+from hf_decentral.sync.allreduce.low_bit_rule import RunConditions
 from hf_decentral.sync.allreduce.reduction import QuantizedReducer
 from hf_decentral.sync.allreduce.small_models import ChunkOptions
 from hf_decentral.sync.codecs.gradients import tiles
 from hf_decentral.sync.codecs.gradients.formats import build_format
 from hf_decentral.sync.transport import collectives, pinned
+from hf_decentral.sync.transport.link_test import LinkBandwidth
 from hf_decentral.trainer.bucket_views import use_bucket_views_if_safe
 from tests.virtual_gpu import placement
 from tests.virtual_gpu.install import CARD
@@ -103,11 +104,10 @@ def choose_in_a_full_container(folder: Path) -> str:
     model, reducer = DistributedDataParallel(nn.Linear(64, 64).to(GPU)), QuantizedAllReduce("auto")
     with patch.object(pinned, "_CGROUP", folder):
         reducer.attach(model)
-    reducer.load_state_dict({})
-    reducer._mean.get_conditions = lambda: RunConditions(1.0)
-    for _ in range(2):  # on such a link, no more steps are timed
-        assert not reducer.state_dict()
-        model(torch.randn(64, device=GPU)).sum().backward()
+        reducer._mean.get_conditions = lambda: RunConditions(LinkBandwidth(1.0, False))
+        for _ in range(3):  # on such a link, no more steps are timed
+            model(torch.randn(64, device=GPU)).sum().backward()
+            assert list(reducer.state_dict()) == [":format after auto"]
     return reducer._mean.chosen
 
 

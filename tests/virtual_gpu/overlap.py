@@ -14,7 +14,6 @@ from transformers import TrainerCallback
 
 from hf_decentral.errors import LaunchError
 from hf_decentral.plugin.deepspeed.partition import Shard
-from hf_decentral.plugin.running_job import read_job
 from hf_decentral.sync.allreduce.reduction import QuantizedReducer
 from hf_decentral.sync.transport import ProcessTransport, groups
 from hf_decentral.sync.transport.collectives import CollectivePipeline
@@ -145,7 +144,6 @@ def check_offload():
         trainer.add_callback(CountCasts())
         trainer.train()
     assert counts[1] == 0 and 0 < max(counts[2:]) < len(list(trainer.model.parameters())), counts
-    assert read_job(trainer.plugin.handler.state, [trainer.plugin.handles[0].optimizer], (0, 1)).is_offloaded
 
 
 @patch.object(groups, "_find_gloo_connection_error", lambda: "no route")

@@ -13,8 +13,8 @@ from torch.nn.parallel import DistributedDataParallel
 from transformers import GPT2Config, GPT2LMHeadModel, HfArgumentParser, Trainer, TrainingArguments
 
 from hf_decentral.errors import PeerLost
-from hf_decentral.sync.allreduce.choice import RunConditions
 from hf_decentral.sync.allreduce.hooks import QuantizedAllReduce
+from hf_decentral.sync.allreduce.low_bit_rule import RunConditions
 from hf_decentral.sync.transport.collectives import (
     CollectiveKind,
     CollectivePipeline,
@@ -22,6 +22,7 @@ from hf_decentral.sync.transport.collectives import (
     Steps,
 )
 from hf_decentral.sync.transport.layout import ShardLayout
+from hf_decentral.sync.transport.link_test import LinkBandwidth
 from hf_decentral.sync.transport.lost import is_connection_error
 from hf_decentral.tools.bench import verify
 from hf_decentral.tools.bench.models import init_worker_context
@@ -61,7 +62,7 @@ def select_no_gpu() -> None:
     dist.init_process_group("nccl")
     dist.barrier()
     model = DistributedDataParallel(torch.nn.Linear(64, 64).to(GPU), device_ids=[GPU])
-    for _ in range(7):  # beyond the choice of a format
+    for _ in range(150):  # beyond the choice of a format
         model.zero_grad()
         model(torch.full((1, 64), float(dist.get_rank()), device=GPU)).sum().backward()
         assert model.module.weight.grad.mean().item() == pytest.approx(1, abs=0.05)
@@ -124,7 +125,7 @@ def check_adapter() -> None:
     )
     exact, wrapped = DistributedDataParallel(deepcopy(model)), DistributedDataParallel(model)
     (reducer := QuantizedAllReduce("auto", (0, 0, 1, 1))).attach(wrapped)
-    reducer._mean.get_conditions = lambda: RunConditions(1e3, has_known_optimizer=True)
+    reducer._mean.get_conditions = lambda: RunConditions(LinkBandwidth(1e3, False), has_known_optimizer=True)
     x, total = torch.randn(2, 1024, device=GPU) + dist.get_rank(), 0
     exact(x).square().sum().backward()
     for _ in range(12):

@@ -201,7 +201,7 @@ class TokenSharing:
         reports: Mapping[int, LengthReport],
         batches: int,
     ) -> None:
-        """Give the report and ``auto`` the costs in tokens, if lengths differ.
+        """Give the report the costs in tokens, if lengths differ.
 
         Args:
             own: the padded tokens of this worker's passes.
@@ -213,8 +213,6 @@ class TokenSharing:
             return
         self._tokens.append(tokens)
         if len(reports) > 1 or self.plan:
-            shares.pass_tokens.append(own)
-            shares.pass_overhead = reports[self._worker].overhead
             totals.stock += sum(batch.tokens for batch in self._batches) if self.plan else tokens.total()
             totals.computed += tokens.total()
         share = fmean(count for step in self._tokens for count in step.values())

@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Any
 
+from hf_decentral.job.config.strategy import ALLREDUCE
 from hf_decentral.sync.chooser.ranking import Choice
 from hf_decentral.sync.codecs.gradients.formats import PLAIN
 from hf_decentral.sync.gossip.averaging import is_stream
@@ -52,7 +53,8 @@ def restore_choice(state: RunState, manifest: Mapping[str, Any], averaging: str)
     """Give a run the figures of the choice that it keeps, which has led to ``averaging``."""
     saved = manifest.get(CHOSEN_FOR) or {}
     state.choice_sending_seconds = saved.get("sending_seconds", 0.0)
-    state.choice = Choice(**saved.get("figures", {}) | {"averaging": averaging, "is_from_checkpoint": True})
+    method = {"topology": manifest.get("topology", ALLREDUCE), "averaging": averaging}
+    state.choice = Choice(**saved.get("figures", {}) | method | {"is_from_checkpoint": True})
 
 
 def _count_workers_per_host(state: RunState) -> list[int]:

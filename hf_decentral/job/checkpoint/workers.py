@@ -49,7 +49,7 @@ from hf_decentral.sync.codecs.gradients.formats import (
 )
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.replicas.parameters import all_finite, to_local
-from hf_decentral.utils.log import describe_workers, warn_once
+from hf_decentral.utils.log import announce, describe_workers, warn_once
 
 CUSTOM_OBJECTS = "decentral_custom_{}.pkl"
 # Where the replicas are equal, a Trainer saves only its quantization residuals instead of a worker's file.
@@ -347,7 +347,7 @@ def load_handler_state(
         plugin.handler.load_state_dict(residuals)
         return
     # Only quantized runs need these modules.
-    from hf_decentral.sync.allreduce import choice, mean
+    from hf_decentral.sync.allreduce import mean
 
     if formats is None:
         plugin.handler.state.choice = None
@@ -367,7 +367,7 @@ def load_handler_state(
         message = f"{plugin.averaging} keeps {kept}, as in the checkpoint; --averaging can name another."
         if any(parse_format(name).is_dense for name in names):
             message += " That sends an adapter in up to 6 bits a parameter, as release 0.1 did."
-        choice.announce(message)
+        announce(message)
 
 
 def restore_worker_states(
@@ -407,6 +407,12 @@ def restore_worker_states(
     # The plan of streamed gossip depends only on the machines; any other topology depends on the workers.
     keeps_plan = not has_other_nodes or has_shared_model(manifest)
     keeps_plan = keeps_plan and choices.keeps_choice(plugin.handler.state, manifest)
+    if plugin.is_choosing and plugin.averaging != AUTO_FORMAT:  # it chooses how to gossip
+        plugin.handler.state.choice = None
+        if exact and keeps_plan:
+            choices.restore_choice(
+                plugin.handler.state, manifest, manifest.get("averaging", plugin.averaging)
+            )
     plugin.restore_auto_topology(state["optimizers"], exact and keeps_plan)
     if exact and has_other_nodes and has_differing_replicas(manifest):
         _join_replicas_of_node(plugin, folder, state)

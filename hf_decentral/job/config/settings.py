@@ -53,9 +53,9 @@ class Settings:
     """
 
     method: str | None = option(
-        "How a job on several machines saves time. With `auto` it measures its link and its first steps, and "
-        "takes gradient compression, streamed gossip or neither. `compression` and `gossip` fix the kind of "
-        "method, and `off` is the stock job.",
+        "How a job saves time on a slow link. With `auto` it tries methods on its own steps, and takes "
+        "gradient compression, gossip or neither. `compression` and `gossip` fix the kind of method, and "
+        "`off` is the stock job.",
         parse=make_choice_parser(lambda: METHODS),
     )
     topology: str = option(
@@ -199,7 +199,7 @@ class Settings:
 
     @property
     def chooses_method(self) -> bool:
-        """Whether the run may also take streamed gossip or stay the stock job, and not only a format."""
+        """Whether the run may also take gossip or stay the stock job, and not only a format."""
         return (self.method, self.topology, self.averaging) == (AUTO, ALLREDUCE, AUTO_FORMAT)
 
     def build_algorithm(self) -> Algorithm | None:

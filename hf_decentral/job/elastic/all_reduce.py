@@ -25,7 +25,7 @@ from hf_decentral.job.elastic.group import GroupBrokenError, MessageTag
 from hf_decentral.job.elastic.handler import ElasticHandler
 from hf_decentral.job.elastic.names import describe_host, describe_hosts, get_elastic_flag
 from hf_decentral.job.elastic.state import PersistentBuffers
-from hf_decentral.sync.allreduce.mean import decode_choice
+from hf_decentral.sync.allreduce.mean import decode_choice, encode_choice
 from hf_decentral.sync.handlers.base import CheckpointSupport
 from hf_decentral.sync.replicas import replicas
 from hf_decentral.sync.replicas.backward import call_after_gradients_are_averaged
@@ -208,12 +208,20 @@ class ElasticAllReduce(ElasticHandler):
                 self._mean = None
                 gc.collect()
             whole = group.size == self.elastic.slots  # compiling for another size would prolong a recovery
-            averaging = "".join(self.state.chosen_formats) or self.config.averaging
-            with self._membership.extend_stall_deadline():
+            membership = self._membership
+            averaging = self.config.averaging
+            with membership.extend_stall_deadline():
                 self._mean = GradientAverager(
-                    group, self._params, averaging, whole, self._membership.wait_for_jobs
+                    group,
+                    self._params,
+                    averaging,
+                    whole,
+                    membership.wait_for_jobs,
+                    membership.extend_stall_deadline,
                 )
-            self._mean.host_mean.get_conditions = self.state.get_run_conditions
+                self._mean.host_mean.get_conditions = self.state.get_run_conditions
+                chosen = "".join(self.state.chosen_formats)
+                self._mean.host_mean.load_state_dict(encode_choice(averaging, chosen))
         return self._mean
 
     def _try_average_gradients(self, loss: float) -> tuple[GradientAverager, list[Tensor] | None]:
@@ -229,7 +237,9 @@ class ElasticAllReduce(ElasticHandler):
         mean.wait()
         (first_hosts_buffers,) = self._membership.wait_for_jobs([sending])
         # Inside the attempt, since a format that measures the link communicates.
-        mean.host_mean.finish_step(while_planning=self._membership.extend_stall_deadline)
+        mean.host_mean.finish_step()
+        observer = mean.host_mean.observer
+        self.state.choice = (observer and observer.choice) or self.state.choice
         if mean.host_mean.chosen:
             self.state.chosen_formats = [mean.host_mean.chosen]
         return mean, first_hosts_buffers

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -43,6 +44,7 @@ class GradientAverager:
         averaging: str,
         fuse: bool,
         wait_for_jobs: Callable[[list[Job]], list[Any]],
+        while_planning: Callable[[], AbstractContextManager[object]] = nullcontext,
     ) -> None:
         self.group = group
         self._params = dict(reversed(list(params.items())))
@@ -57,7 +59,9 @@ class GradientAverager:
         self._scalars = list[Job]()
         pipeline = group.open_pipeline(MessageTag.GRADIENTS, wait_for_jobs)
         # In a fixed order, since hosts may use different parameters.
-        self.host_mean = HostMean(averaging, pipeline, in_order=True, compiles=fuse)
+        self.host_mean = HostMean(
+            averaging, pipeline, in_order=True, compiles=fuse, while_planning=while_planning
+        )
         self.host_mean.choose_residual_device(len(flat), flat.device)
         self.host_mean.set_model_shapes(shapes := {name: p.shape for name, p in self._params.items()})
         self.host_mean.plan(shapes, flat.device, len(flat))

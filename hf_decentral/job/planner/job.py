@@ -20,8 +20,6 @@ from hf_decentral.sync.chooser import step_ratios
 from hf_decentral.sync.codecs.gradients.formats import PLAIN, SPLIT, SPLIT_BYTES_PER_ELEMENT
 from hf_decentral.sync.gossip.averaging import is_stream
 
-ASSUMED_GPU_TOKENS = 2048
-"""A GPU's tokens in a step, if they are not given. That is few, so the run counts as rather short."""
 STATE_COPIES = 5
 """Weights, gradients, two moments, and either AccumAdam's window or DDP's buckets."""
 
@@ -37,7 +35,6 @@ class Job(ClusterProfile):
         is_offloaded: whether that copy is in the host's memory.
         spare_bytes: a GPU's memory beyond its part of :data:`STATE_COPIES`.
         is_relayed: whether all traffic passes the first machine, as through ssh.
-        stream_figures: the fields of ``StreamConditions`` that a run has measured.
         given_ratios: the user's step ratios by name.
         is_measured_below_4_bits: whether the step ratios there hold for the model, the script and the betas.
     """
@@ -51,7 +48,6 @@ class Job(ClusterProfile):
     is_offloaded: bool = False
     spare_bytes: float = math.inf
     is_relayed: bool = False
-    stream_figures: Mapping[str, Any] = field(default_factory=dict)
     given_ratios: Mapping[str, float] = field(default_factory=dict)
     is_measured_below_4_bits: bool = True
 
@@ -69,7 +65,8 @@ class Job(ClusterProfile):
     def training(self) -> step_ratios.Training:
         """The facts of this job that step ratios depend on, such as its length and its optimizer."""
         parameters = self.work.parameter_bytes / get_parameter_dtype(self).itemsize
-        tokens = self.steps * (self.step_tokens or ASSUMED_GPU_TOKENS * self.workers * self.gpus_per_worker)
+        gpus = self.workers * self.gpus_per_worker
+        tokens = self.steps * (self.step_tokens or step_ratios.ASSUMED_GPU_TOKENS * gpus)
         return step_ratios.Training(
             self.machines,
             self.workers,

@@ -39,7 +39,6 @@ from hf_decentral.sync.codecs.gradients.formats import (
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.topology.hierarchical import aer
 from hf_decentral.topology.static import complete
-from hf_decentral.utils.log import format_seconds, format_with_unit
 
 USUAL_TOPOLOGY = "aer"
 """The topology that ``auto`` takes between machines, unless it takes streamed gossip."""
@@ -327,8 +326,8 @@ def recommend_strategy(
     averagings: Sequence[str] | None = None,
     order: str = "awc",
     delay: int | None = None,
-) -> Recommendation:
-    """Return the gossip that ``topology="auto"`` takes on one machine, or with a given averaging or order.
+) -> tuple[str, str]:
+    """Return the topology and averaging for a cluster file, on one machine or under given settings.
 
     It is deterministic, and has the step ratios of :func:`plan`.
 
@@ -345,42 +344,16 @@ def recommend_strategy(
     compared, _ = list_candidates(measured, topologies, averagings, order, delay)
     gossip = [candidate for candidate in compared if candidate.topology != ALLREDUCE]
     if not gossip:
-        return Recommendation("complete", PLAIN, "there is nothing to choose from", 1.0)
-    baseline, *rows = predict_candidate_performance(measured, [_BASELINE, *gossip], interval=False)
+        return "complete", PLAIN
+    _, *rows = predict_candidate_performance(measured, [_BASELINE, *gossip], interval=False)
     row = choose_prediction(rows)
-    limits = {
-        "compute": "nearly all of it is compute",
-        "wire": f"communication adds {format_number(1000 * row.wire_seconds)} ms",
-        "stragglers": f"waiting for slow steps adds {format_number(1000 * row.straggler_seconds)} ms",
-    }
-    reason = f"all others are likely to train badly too ({row.mark})" if row.mark else limits[row.limited_by]
-    why = (
-        f"{_format_step_time(row)} a step, {row.speedup_over_allreduce:.2f} times as fast as All-Reduce "
-        f"to the same loss; {reason}; All-Reduce would take {_format_step_time(baseline)}"
-    )
-    return _build_recommendation_from_prediction(row, why)
+    return row.topology, row.codec
 
 
-def recommend_gossip(job: Job) -> Recommendation:
-    """Return the gossip that ``topology="auto"`` takes between machines, with an explanation."""
-    row = choose_gossip(job)
-    conditions = derive_conditions(job)
-    why = (
-        f"the weights would need {format_seconds(8 * conditions.model_bytes / conditions.bandwidth)} at "
-        f"{format_with_unit(conditions.bandwidth, 'bit/s')}, and a step takes "
-        f"{format_seconds(conditions.step_seconds)}. "
-    )
-    if job.count_missing_bytes(AUTO, PLAIN):
-        why += "Plain gossip would not fit in memory. "
-    if schedule := stream.find_schedule(row.topology, row.codec):
-        why += (
-            f"So each machine sends {format_with_unit(conditions.period_bytes / schedule.period, 'B')} a "
-            "step, overlapped with compute, and each matrix has its turn every "
-            f"{schedule.steps_between_turns} steps. "
-        )
-    why += f"Expect about {row.steps_to_same_loss:.2f} times the steps for All-Reduce's loss"
-    topology = stream.TOPOLOGY if schedule else USUAL_TOPOLOGY
-    return _build_recommendation_from_prediction(replace(row, topology=topology), why)
+def recommend_gossip(job: Job) -> tuple[str, str]:
+    """Return the topology and averaging for a cluster file of several machines."""
+    averaging = choose_gossip(job).codec
+    return stream.TOPOLOGY if is_stream(averaging) else USUAL_TOPOLOGY, averaging
 
 
 def _build_recommendation_from_prediction(prediction: Prediction, explanation: str) -> Recommendation:

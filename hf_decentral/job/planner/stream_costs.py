@@ -44,8 +44,7 @@ def derive_conditions(profile: ClusterProfile) -> StreamConditions:
         is_relayed=job.is_relayed,
     )
     turn = conditions.estimate_turn_seconds(codec.before_seconds, codec.after_seconds)
-    conditions = replace(conditions, quantizing_seconds=turn, factorizing_seconds=FACTORIZING_COST * turn)
-    return replace(conditions, **job.stream_figures)
+    return replace(conditions, quantizing_seconds=turn, factorizing_seconds=FACTORIZING_COST * turn)
 
 
 def build_stream_method(profile: ClusterProfile, schedule: StreamSchedule) -> SyncMethodSpec:

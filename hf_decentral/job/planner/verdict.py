@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from hf_decentral.job.config.strategy import ALLREDUCE
+from hf_decentral.job.config.strategy import ALLREDUCE, AUTO
 from hf_decentral.job.planner.adapters import find_rank
 from hf_decentral.job.planner.candidates import CandidateStrategy
 from hf_decentral.job.planner.job import Job
@@ -22,7 +22,7 @@ from hf_decentral.job.planner.planning import (
     pick_best_prediction,
 )
 from hf_decentral.job.planner.predict import Prediction, predict_step_time, shift_profile_by_uncertainty
-from hf_decentral.sync.chooser.ranking import TIE_RATIO, WORTH_MORE_STEPS
+from hf_decentral.sync.chooser.ranking import TIE_RATIO
 from hf_decentral.sync.codecs.gradients.formats import PLAIN
 
 ASSUMED_STEPS = 10_000
@@ -149,12 +149,10 @@ class Verdict:
             return []
         if row.topology == ALLREDUCE:
             reason = "prefers a more exact format unless the gain is larger, and skips untested ones"
-        elif row.is_streamed:
-            reason = (
-                f"takes gossip only if that is {WORTH_MORE_STEPS:g} times as soon, since it needs more steps"
-            )
+        elif method == AUTO:
+            reason = "gossips with your own optimizer, and only if the run's timed steps show a gain"
         else:
-            reason = "never takes plain gossip, whose loss you should first check in a trial"
+            reason = "never gossips"
         name = name_method_in_advice(row)
         return ["", f"The table has {name} at {speedup:.2f} times as fast. But {method} {reason}."]
 

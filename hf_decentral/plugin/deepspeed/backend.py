@@ -71,14 +71,16 @@ class ZeroBackend(NodeBackend):
             self._connect_engine(engine)
         return prepared
 
-    def follow_gossip(self, settings: Settings) -> None:
-        """Stop averaging the gradients of the prepared engines, whose weights are equal."""
-        super().follow_gossip(settings)
+    def follow_handler(self, settings: Settings) -> None:
+        """Give the prepared engines, whose weights are equal, to the run's new handler. Collective."""
+        super().follow_handler(settings)
+        for listed in self._accelerator._optimizers:
+            self._synchronize(listed.optimizer)
+
+    def stop_averaging_gradients(self) -> None:
+        """Let the engines step with their own node's gradients."""
         for listed in self._accelerator._optimizers:
             listed.optimizer.average_gradients = None
-        for model in self._accelerator._models:  # one that only evaluates may be no engine
-            if isinstance(getattr(model, "basic_optimizer", None), Optimizer):
-                self._handler.models.append(model)
 
     def view_optimizer_state(self, optimizer: Optimizer) -> dict[str, Any]:
         """Return the state of ZeRO's flat buffers."""
@@ -118,10 +120,14 @@ class ZeroBackend(NodeBackend):
         weights.trained = partition, slices
         optimizer = files.optimizer = ZeroOptimizer(engine, partition, slices)
         self._accelerator._optimizers.append(_ListedOptimizer(optimizer, engine.optimizer))
+        self._synchronize(optimizer)
+
+    def _synchronize(self, optimizer: ZeroOptimizer) -> None:
         if isinstance(self._handler, AllReduceHandler):
-            _average_before_steps(engine, partition, optimizer, self._handler)
+            _average_before_steps(optimizer.engine, optimizer.partition, optimizer, self._handler)
         else:
-            self._handler.models.append(engine)  # its weights are equal already
+            optimizer.attach_slices()
+            self._handler.models.append(optimizer.engine)  # its weights are equal already
 
 
 def _average_before_steps(
@@ -202,7 +208,7 @@ def _describe_stock_job(engine: Any, processes: int, nodes: int) -> StockJob:
     all_reduces = {3: 1.5 * passes, 2: passes + 0.5}.get(stage, 1.5)
     ring = compute_ring_traffic_factor(processes) / compute_ring_traffic_factor(nodes)
     width = engine.communication_data_type.itemsize / 2
-    return StockJob(f"ZeRO-{stage}", f"ZeRO-{stage}", all_reduces * ring * width)
+    return StockJob(f"ZeRO-{stage}", all_reduces * ring * width)
 
 
 class _ListedOptimizer(AcceleratedOptimizer):  # type: ignore[misc]

@@ -43,8 +43,9 @@ class ZeroOptimizer(Optimizer):
     """
 
     def __init__(self, engine: Any, partition: Partition, slices: MasterSlices) -> None:
-        self._engine = engine
+        self.engine = engine
         self._zero = engine.optimizer
+        self.partition = partition
         self._buffers = partition.buffers
         self._slices = slices
         self.flat_optimizer: Optimizer = self._zero.optimizer
@@ -73,6 +74,10 @@ class ZeroOptimizer(Optimizer):
             params = [shard.param for buffer in self._list_buffers(k) for shard in buffer.shards]
             self.param_groups.append(cast(State, ChainMap({"params": params}, group)))
 
+    def attach_slices(self) -> None:
+        """Make gossip exchange the master weights, also after an earlier gossip has detached them."""
+        self._slices.attach(self)
+
     def _step_with_hooks(self, closure: None = None) -> None:
         with self._slices.watch_step():
             self.before_step()
@@ -88,7 +93,7 @@ class ZeroOptimizer(Optimizer):
         self._update()
         if self._zero.overflow and find_gossip_handle(self) is not None:
             self._slices.copy_to_model()
-            self._engine.skipped_steps += 1
+            self.engine.skipped_steps += 1
             self._zero.overflow = False  # or only this node's schedule would wait
 
     def _clip_by_shared_norm(self, flat_optimizer: Optimizer, *_: Any) -> None:
@@ -138,7 +143,7 @@ class ZeroOptimizer(Optimizer):
 
     def gather_state_dict(self, state: State, is_receiver: bool) -> State:
         """Return a ``state_dict()`` unsharded; only a receiver gets moments. Collective in the node."""
-        group = self._engine.data_parallel_group
+        group = self.engine.data_parallel_group
         if any(messages.gather(bool(state.pop(FLAT_STATE_KEY, None)), group)):
             warn_once(
                 "Checkpoints lack this optimizer's moments, which need `--save_workers true` under ZeRO."
@@ -149,7 +154,7 @@ class ZeroOptimizer(Optimizer):
             for name in [name for name, value in entry.items() if isinstance(value, dict)]:
                 values = entry[name][SHARD]
                 shard = shards[index]
-                full = values.new_zeros(entry[name]["shape"], device=self._engine.device)
+                full = values.new_zeros(entry[name]["shape"], device=self.engine.device)
                 full.view(-1)[shard.start : shard.start + shard.size] = values
                 dist.all_reduce(full, group=group)
                 entry[name] = full.cpu() if is_receiver else None
@@ -208,7 +213,7 @@ class ZeroOptimizer(Optimizer):
         ]
 
     def _read_engine_state(self) -> State:
-        engine = self._engine
+        engine = self.engine
         scaler = vars(self._zero.loss_scaler)
         return {
             "counters": {name: getattr(engine, name) for name in COUNTERS},
@@ -217,11 +222,11 @@ class ZeroOptimizer(Optimizer):
         }
 
     def _load_engine_state(self, saved: State) -> None:
-        vars(self._engine).update(saved["counters"])
+        vars(self.engine).update(saved["counters"])
         if self._zero.loss_scaler.dynamic:
             vars(self._zero.loss_scaler).update(saved["loss_scale"])
-        if saved["scheduler"] and self._engine.lr_scheduler:
-            self._engine.lr_scheduler.load_state_dict(saved["scheduler"])
+        if saved["scheduler"] and self.engine.lr_scheduler:
+            self.engine.lr_scheduler.load_state_dict(saved["scheduler"])
 
 
 def _is_moment(value: Any) -> bool:

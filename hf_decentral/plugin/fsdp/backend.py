@@ -27,7 +27,7 @@ from hf_decentral.sync.allreduce.reducer.sharded import ShardedUsageCheck
 from hf_decentral.sync.codecs.gradients.formats import PLAIN, is_quantized
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.handlers.state import StockJob
-from hf_decentral.sync.replicas.parameters import get_params
+from hf_decentral.sync.replicas.parameters import find_fsdp_modules, get_params
 from hf_decentral.sync.transport import messages
 from hf_decentral.utils.combinations import FSDP2, NOT_STOCK, make_refusal
 from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install_wrappers, wraps_method
@@ -64,7 +64,7 @@ class FsdpBackend(NodeBackend):
     def connect(self, handler: SyncHandler, settings: Settings) -> None:
         """Take the run's handler, and adapt the Accelerator unless the run is stock."""
         super().connect(handler, settings)
-        handler.state.stock = StockJob("FSDP", "FSDP's hybrid sharding in bf16")
+        handler.state.stock = StockJob("FSDP")
         accelerator = self._accelerator
         if was_fsdp1(accelerator):
             self._fsdp1 = Fsdp1Preparation(accelerator, handler)
@@ -91,6 +91,13 @@ class FsdpBackend(NodeBackend):
         )
         self._usage.check_pass(accelerator._models, loss, accelerator.sync_gradients, gather)
         original(loss, **kwargs)
+
+    def follow_handler(self, settings: Settings) -> None:
+        """Average the prepared models' gradients again, if the run has left gossip. Collective."""
+        super().follow_handler(settings)
+        for model in self._accelerator._models:
+            if find_fsdp_modules(model):
+                self._handler.prepare_fsdp(model)
 
     def send_only_differing_weights(self) -> AbstractContextManager[None]:
         """Return a context in which FSDP2 sends no weights that all replicas have."""

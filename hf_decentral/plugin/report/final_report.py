@@ -173,7 +173,7 @@ def _describe_link_bandwidth(link: LinkBandwidth | None) -> str:
     bandwidth = format_with_unit(link.bits_per_second, "bit/s")
     if link.is_lower_bound:
         bandwidth = f"at least {bandwidth}"
-    return f"{bandwidth}, measured before training"
+    return f"{bandwidth}, as last measured"
 
 
 def _describe_slowest_host(summary: RunSummary, metrics: Mapping[str, float]) -> str:

@@ -17,7 +17,6 @@ from hf_decentral.sync.replicas.parameters import get_full_shape, get_trainable_
 from hf_decentral.utils.log import PREFIX
 
 MAX_SILENT_RATIO = 1.15
-_GPU_TOKENS = 2048  # assumed for a step. That is few, so the run counts as rather short.
 _USUAL_TOPOLOGY = "aer"
 
 
@@ -92,7 +91,7 @@ def read_gossip_method(handler: SyncHandler, settings: Settings) -> GossipMethod
     if handler.handles:  # the script may have passed objects, not names
         topology = handler.handles[0].topology.name
         averaging = handler.handles[0].plan.averaging
-    return GossipMethod(topology, averaging, training, _GPU_TOKENS * processes / elements)
+    return GossipMethod(topology, averaging, training, step_ratios.ASSUMED_GPU_TOKENS * processes / elements)
 
 
 def describe_format_steps(bits: FormatBits, averaging: str, steps: int) -> str:

@@ -56,6 +56,8 @@ class StepSums:
         self.seconds = 0.0
         self.seconds_per_byte = 0.0
         self._trial_steps = 0
+        self._choice: Choice | None = None
+        self._credited_steps = 0  # with that choice's stock step
         self._stock_seconds = 0.0
         self._stock_seconds_to_loss = 0.0
         self._is_bound = False
@@ -77,7 +79,10 @@ class StepSums:
             # The link may have changed, so only the next choice knows the stock job's step.
             self._trial_steps += 1
             return
+        if choice is not self._choice:
+            self._recount_unwatched_steps(choice)
         steps = self._trial_steps if own_seconds else self._trial_steps + 1
+        self._credited_steps += steps
         self._trial_steps = 0
         seconds = own_seconds + steps * choice.stock_seconds
         self._stock_seconds += seconds
@@ -86,6 +91,18 @@ class StepSums:
             self._is_bound = True
         if is_ratio_assumed and choice.step_ratio > 1:
             self._is_ratio_assumed = True
+
+    def _recount_unwatched_steps(self, choice: Choice) -> None:
+        """Give the steps in which the link may have been faster already the stock job's new step."""
+        earlier = self._choice
+        steps = min(choice.unwatched_steps, self._credited_steps)
+        if earlier and steps and choice.stock_seconds < earlier.stock_seconds:
+            excess = steps * (earlier.stock_seconds - choice.stock_seconds)
+            self._stock_seconds -= excess
+            self._stock_seconds_to_loss -= excess / earlier.step_ratio
+            self._is_bound = True
+        self._choice = choice
+        self._credited_steps = 0
 
     def compute_gain(self, further_seconds: float) -> Gain:
         """Return the gain of a run under ``method=auto``.

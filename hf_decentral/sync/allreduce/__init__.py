@@ -10,6 +10,5 @@ The main modules::
     residual_signs.py  sends those errors during the next step, for ``split``
     adapter_residuals.py  sends an adapter's as a step starts, for ``subbit-idle``
     look_ahead.py   offsets the lag of one-bit gradients
-    choice.py       chooses the format under ``auto`` and ``subbit`` (step_model.py)
     low_bit_rule.py  says in which jobs ``auto`` may go below 4 bits
 """

@@ -43,7 +43,7 @@ from hf_decentral.errors import ParameterError, out_of_range_error
 from hf_decentral.sync.allreduce.buckets import count_trainable_elements, get_trainable_shapes
 from hf_decentral.sync.allreduce.ddp_messages import UsedParametersGroup, broadcast_buffers_early
 from hf_decentral.sync.allreduce.fsdp_buffer import FsdpBuffer
-from hf_decentral.sync.allreduce.mean import HostMean, split_by_parameter
+from hf_decentral.sync.allreduce.mean import HostMean, add_across_devices, split_by_parameter
 from hf_decentral.sync.allreduce.reducer.owners import find_synchronizer
 from hf_decentral.sync.codecs.gradients.formats import AUTO_FORMAT, SPLIT, build_format, count_messages
 from hf_decentral.sync.codecs.gradients.tiles import Shapes
@@ -95,6 +95,7 @@ class QuantizedAllReduce:
         self._pipeline = CollectivePipeline.open(layout, hosts, timeout)
         self._mesh = mesh
         self._closed = False
+        self._owed: dict[str, Tensor] | None = None  # the residuals, after hand_over()
         self._workers = len(layout.ranks_by_worker)
         self._numel = 0
         self._bytes_offset = 0
@@ -255,7 +256,7 @@ class QuantizedAllReduce:
                 self._mean.record_forward()
                 self.send_residuals()
 
-        if self._mean.averaging == AUTO_FORMAT or count_messages(self._mean.averaging) > 1:
+        if self._mean.configured == AUTO_FORMAT or count_messages(self._mean.averaging) > 1:
             model.register_forward_pre_hook(send)
 
     def state_dict(self) -> dict[str, Tensor]:
@@ -282,6 +283,27 @@ class QuantizedAllReduce:
             self._closed = True
             self._mean.clear()
             self._pipeline.close()
+
+    def hand_over(self) -> None:
+        """Close, but keep the residuals for the next gradients, which another method takes. Collective.
+
+        Under FSDP2 and ZeRO they are added where those were averaged. Under DDP, call :meth:`seed_gradients`.
+        """
+        self._owed = self._mean.pop_residuals()
+        self.close()
+
+    def seed_gradients(self, model: nn.Module) -> None:
+        """Add what :meth:`hand_over` has kept to an unsharded model's gradients, before a backward pass."""
+        for name, p in model.named_parameters():
+            if self._owed and name in self._owed and p.requires_grad:
+                if p.grad is None:
+                    p.grad = torch.zeros_like(p)
+                self._add_owed({name: p.grad.permute(p.grad.dim_order()).view(-1)})
+
+    def _add_owed(self, gradients: Mapping[str, Tensor]) -> None:
+        owed = self._owed or {}
+        for name in gradients.keys() & owed.keys():
+            add_across_devices(gradients[name].view(-1), owed.pop(name))
 
     def detach_from_fsdp(self) -> None:
         """Leave the gradients of the attached FSDP2 model to each worker."""
@@ -337,8 +359,11 @@ class QuantizedAllReduce:
 
     def _average_slices(self, gradients: Mapping[str, Tensor], device: torch.device) -> None:
         """Replace all of a step's gradients by their mean, which is computed on ``device``. Collective."""
+        if self._owed is not None:
+            self._add_owed(gradients)
+            return
         self._check_not_closed()
-        self._mean.choose_first_format(torch.zeros(1, device=device), self._pipeline.gather_in_shard_group)
+        self._mean.choose_first_format(torch.zeros(1, device=device))
         units: dict[str, dict[str, Tensor]] = {}
         offloaded = 0
         for name, gradient in gradients.items():
@@ -357,7 +382,7 @@ class QuantizedAllReduce:
                 members[name].copy_(mean, non_blocking=True)
         if offloaded:
             torch.accelerator.current_stream().synchronize()  # the host reads the means next
-        self._mean.finish_step(self._pipeline.gather_in_shard_group)
+        self._mean.finish_step()
 
     def _average_unit(self, unit: str, gradients: Mapping[str, Tensor]) -> None:
         self._mean.begin(unit)
@@ -371,7 +396,8 @@ class QuantizedAllReduce:
         FSDP2 uses ``buffer`` right afterwards (to divide, cast and accumulate it), so this call usually waits
         for the other workers. Under NCCL only the calling stream waits.
         """
-        self._check_not_closed()
+        if self._owed is None:
+            self._check_not_closed()
         if buffer.is_cuda:  # FSDP2 frees it after casting, on a stream that does not wait for the reduction
             buffer.record_stream(torch.cuda.current_stream())
         if module in self._postponed:  # it ran twice, and FSDP2 is about to add to its gradients
@@ -379,6 +405,9 @@ class QuantizedAllReduce:
         contents = FsdpBuffer(buffer, sys._getframe(1).f_locals, self._names)
         sizes = {name: math.prod(shape) for name, shape in contents.shapes.items()}
         gradients = split_by_parameter(buffer, sizes)
+        if self._owed is not None:
+            self._add_owed(gradients)
+            return
         if not contents.needs_all_reduce:
             self._mean.accumulate(gradients)
             self._deferred.setdefault(module, set()).update(sizes)
@@ -390,7 +419,7 @@ class QuantizedAllReduce:
                 "the last micro-batch of a step uses all parameters of a module that the others used",
                 "accumulate with set_requires_gradient_sync(False) instead",
             )
-        self._mean.choose_first_format(buffer, self._pipeline.gather_in_shard_group)
+        self._mean.choose_first_format(buffer)
         if module not in self._mean.reducers or self._mean.reducers[module].sizes != sizes:
             self._mean.plan(contents.shapes, buffer.device, self._numel, module)
         if self._mean.averaging == SPLIT and contents.becomes_gradients:
@@ -421,7 +450,7 @@ class QuantizedAllReduce:
         if not self._step_ended:
             self._step_ended = True
             self._average_postponed()
-            self._mean.finish_step(self._pipeline.gather_in_shard_group)
+            self._mean.finish_step()
 
     def _check_not_closed(self) -> None:
         if self._closed:

@@ -562,7 +562,7 @@ def is_adam(optimizer_class: type) -> bool:
 
 def _is_benchmarked_adam_variant(optimizer: Optimizer) -> bool:
     # The import is local, since only runs that quantize need this module.
-    from hf_decentral.sync.allreduce.choice import are_known_optimizers
+    from hf_decentral.sync.allreduce.low_bit_rule import are_known_optimizers
 
     return are_known_optimizers([type(optimizer)])
 

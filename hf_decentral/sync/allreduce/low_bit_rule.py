@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
+import torch
 from torch import Tensor, nn
 from torch.nn.utils import prune
 from torch.utils.weak import WeakIdKeyDictionary
@@ -18,12 +19,79 @@ from torch.utils.weak import WeakIdKeyDictionary
 from hf_decentral.sync.allreduce.buckets import get_trainable_shapes
 from hf_decentral.sync.codecs.gradients import adapters
 from hf_decentral.sync.replicas.parameters import MIN_PRUNED_SHARE, has_pruned_weights, is_dtensor
+from hf_decentral.sync.transport.link_test import LinkBandwidth
 
 SEVERAL_MEANS = "a script that averages gradients several times in a step"
 SEVERAL_OPTIMIZERS = "several optimizers"
 MASKS = "a script that prunes weights or masks gradients"
+LACK_OF_DISK = "a lack of disk space for its checkpoints"
+_ADAM_OF_BITSANDBYTES = "bitsandbytes.optim.adam", "bitsandbytes.optim.adamw"  # modules
 _REPEATED_STEPS = 3  # a script may skip a few bad batches
 _LIBRARIES = "hf_decentral.", "deepspeed."  # whose hooks change no gradient
+
+
+class RunConditions(NamedTuple):
+    """What a run knows beyond its gradients.
+
+    Attributes:
+        link: each sender's share of the link between hosts; None to have it tested.
+        has_known_optimizer: whether the step ratios of adapters hold for the run's optimizer and betas.
+        can_use_idle_link: whether the start of each step is reported to ``HostMean.send_residuals``.
+        planned_steps: the run's length, or 0 if it is unknown.
+        has_adam: whether all optimizers are Adam or AdamW, with betas with which ``split`` was measured.
+        optimizer: its name for messages, with any betas that were not measured; empty if it is unknown.
+        models: those that the run trains.
+        num_optimizers: how many train them.
+        can_look_ahead: False if the settings or the script's passes keep the steps from looking ahead.
+        has_several_means: whether the script has averaged gradients more than once in a step.
+        is_fine_tuning: whether the model was pretrained.
+        plain_itemsize: the bytes that torch sends for an element in ``plain``; 0 if ``HostMean`` sends it.
+        sharded_itemsize: the bytes that a sharded stock job sends for an element; 0 under DDP.
+        script_hook: a phrase for the script's compression hook, if that sends ``plain``.
+        announces: False under ``method=auto``, where the report says what was chosen.
+        began_without_gradients: whether this step began with a pass without gradients, as under PPO.
+        has_disk_for_residuals: False if checkpoints with quantization residuals would not fit a disk.
+        is_choice_final: False if the run has resumed from the middle of a trial.
+    """
+
+    link: LinkBandwidth | None = None
+    has_known_optimizer: bool = False
+    can_use_idle_link: bool = False
+    planned_steps: int = 0
+    has_adam: bool = False
+    optimizer: str = ""
+    models: Sequence[nn.Module] = ()
+    num_optimizers: int = 1
+    can_look_ahead: bool = True
+    has_several_means: bool = False
+    is_fine_tuning: bool = False
+    plain_itemsize: float = 0.0
+    sharded_itemsize: float = 0.0
+    script_hook: str = ""
+    announces: bool = True
+    began_without_gradients: bool = False
+    has_disk_for_residuals: bool = True
+    is_choice_final: bool = True
+
+    def find_unmeasured_optimizer(self, is_adapter: bool) -> str:
+        """Return the optimizer's name if the loss below 4 bits was not measured with it; else nothing."""
+        is_measured = self.has_known_optimizer if is_adapter else self.has_adam
+        return "" if is_measured else self.optimizer or "an unknown optimizer"
+
+    def find_unmeasured(self, is_adapter: bool) -> str:
+        """Return a phrase for what keeps ``auto`` from going below 4 bits; nothing if it may."""
+        if self.has_several_means:
+            return SEVERAL_MEANS
+        feature = find_unmeasured_feature(self.models, self.num_optimizers)
+        if not feature and not self.can_look_ahead:
+            return "steps that do not look ahead"
+        return feature or self.find_unmeasured_optimizer(is_adapter)
+
+
+def are_known_optimizers(kinds: Sequence[type]) -> bool:
+    """Return whether the step ratios of adapters hold for these classes. A subclass may take another step."""
+    adams = torch.optim.Adam, torch.optim.AdamW
+    return bool(kinds) and all(kind in adams or kind.__module__ in _ADAM_OF_BITSANDBYTES for kind in kinds)
 
 
 def find_unmeasured_feature(models: Sequence[nn.Module], num_optimizers: int) -> str:

@@ -2,7 +2,7 @@
 
 DDP's hook, FSDP2's hook (hooks.py), a lighthouse's hooks (job/elastic/gradient_mean.py)
     |   plan once; in each step begin, submit as gradients arrive, wait, finish_step
-HostMean    which chunks are ready; the format; residuals and their checkpoints
+HostMean    which chunks are ready; the format; residuals and their checkpoints. ``auto`` observes it.
     |   for each chunk a generator of collectives (reduction.py)
 runner      CollectivePipeline, with or without a lighthouse
 """
@@ -10,11 +10,11 @@ runner      CollectivePipeline, with or without a lighthouse
 from __future__ import annotations
 
 import math
-import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
+from typing import Protocol
 
 import torch
 import torch.distributed as dist
@@ -22,31 +22,34 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from hf_decentral.errors import SettingsError
+from hf_decentral.features import load_feature
 from hf_decentral.migrations.tensors import split_buffer_residual
-from hf_decentral.sync.allreduce.choice import (
-    TIMED_STEPS,
-    FormatChooser,
+from hf_decentral.sync.allreduce.low_bit_rule import (
+    MASKS,
+    SEVERAL_MEANS,
+    MaskDetector,
+    MeanCounter,
     RunConditions,
-    announce,
-    choose_timed_format,
-    gather_rows,
 )
-from hf_decentral.sync.allreduce.low_bit_rule import MASKS, SEVERAL_MEANS, MaskDetector, MeanCounter
 from hf_decentral.sync.allreduce.reduction import QuantizedReducer, get_param_name_from_state_key
 from hf_decentral.sync.allreduce.residuals import fits_host_memory, get_residual_itemsize
 from hf_decentral.sync.allreduce.small_models import ChunkOptions
 from hf_decentral.sync.allreduce.solver_handles import create_solver_handles
-from hf_decentral.sync.allreduce.step_model import build_wire_format
 from hf_decentral.sync.chooser.ranking import Choice
-from hf_decentral.sync.chooser.step_timer import StepTimer
 from hf_decentral.sync.codecs.gradients import formats
 from hf_decentral.sync.codecs.gradients.adapters import find_adapter_rank
 from hf_decentral.sync.codecs.gradients.tiles import GradientChunk, Shapes, TileFormat
 from hf_decentral.sync.replicas.step_listeners import add_step_listener
-from hf_decentral.sync.transport.collectives import CollectivePipeline, Steps
+from hf_decentral.sync.transport.collectives import (
+    CollectiveKind,
+    CollectivePipeline,
+    Steps,
+    UncountedRequest,
+)
+from hf_decentral.sync.transport.link_test import LinkBandwidth
 from hf_decentral.sync.transport.pinned import WIDE_MEMORY_MARGIN, read_spare_gpu_bytes
 from hf_decentral.sync.transport.stopwatch import read_clock_after_device_sync
-from hf_decentral.utils.log import warn_once
+from hf_decentral.utils.log import announce, warn_once
 
 MIN_ELEMENTS_TO_COMPILE = 1 << 25  # gradient elements per process; with fewer, compiling does not pay off
 # Steps times elements, from which a compiled quantizer saves more time than compiling it takes.
@@ -55,13 +58,36 @@ _BREAK_EVEN_ELEMENTS = {"cpu": 1e10, "cuda": 1e11}
 _BYTES_OF_FREED_BUCKETS = 2
 _BYTES_LEFT_FREE = 1
 _STEPS_BEFORE_PLACING = 2  # the first allocates the optimizer's state only at its end
-_WITHOUT_RESIDUALS = "bf16"
 _FALLBACK = formats.AUTO_CHOICES[-1]  # it keeps zeros, and sends next to nothing late
 _COPY_ELEMENTS = 1 << 20  # elements of a kept residual that are brought to the device at a time
 # Checkpoint keys: before the configured format, before a unit's name, and after a parameter's name.
 _FORMAT = ":format after "
 _TURN = ":turn of "
 _CARRIED = ":0:carried"
+
+
+class FormatObserver(Protocol):
+    """Is told of a mean's steps, and chooses its format; see ``features/auto/formats.py``."""
+
+    choice: Choice | None
+    link: LinkBandwidth | None
+    needs_first_format: bool
+
+    @property
+    def is_trying(self) -> bool:
+        """Whether the format may change in the next few steps."""
+
+    def restart(self, is_chosen: bool) -> None:
+        """Begin again with the mean's present format, which may be an earlier choice."""
+
+    def record_forward(self) -> None:
+        """Note that a training pass begins."""
+
+    def choose_first_format(self) -> None:
+        """Set the format of the first steps. Collective."""
+
+    def end_step(self) -> None:
+        """Note that a mean is complete. Collective in some steps."""
 
 
 class HostMean:
@@ -77,43 +103,57 @@ class HostMean:
         runner: runs the collectives.
         in_order: send the chunks in a fixed order, for hosts whose gradients may arrive in different orders.
         compiles: compile the quantizers of a large model.
+        while_planning: the context of a change of format, which may compile for a minute.
 
     Attributes:
-        averaging: the current format.
+        configured: the format that was given, which may be ``auto``.
+        averaging: the format on the wire.
         chosen: the format that has replaced the configured one, or an empty string.
-        choice: what ``auto`` or ``subbit`` has chosen in this run, and why; None until then.
-        get_conditions: is asked when a format is chosen or compiled.
+        observer: None unless the configured format leaves a choice.
+        overlaps: False holds all chunks back until :meth:`wait`, so that their time can be told apart.
+        shapes: those of the full model, which are the same on all processes.
+        like: a float32 element on the gradients' device.
+        room: see ``ChunkOptions``.
         reducers: each unit's chunks and residuals.
         passes: how often the gradients have been averaged.
     """
 
     def __init__(
-        self, averaging: str, runner: CollectivePipeline, in_order: bool = False, compiles: bool = True
+        self,
+        averaging: str,
+        runner: CollectivePipeline,
+        in_order: bool = False,
+        compiles: bool = True,
+        while_planning: Callable[[], AbstractContextManager[object]] = nullcontext,
     ) -> None:
-        self._runner = runner
+        self.runner = runner
+        self.position = runner.position
         self._in_order = in_order
         self._compiles = compiles
+        self._while_planning = while_planning
         # Only a default group with NCCL shows that all workers have GPUs, and elastic hosts share none.
         self._may_have_cpu_peers = in_order or "nccl" not in dist.get_backend_config()
-        self._configured = averaging
-        # The format of the steps that are timed for a choice. Under auto it follows the link.
-        self._initial = formats.PLAIN if averaging == formats.AUTO_FORMAT else averaging
-        self._has_memory_for_residuals = True
-        self._room = math.inf  # see ChunkOptions
+        self.configured = averaging
+        self.room = math.inf
         self._saved_bytes = 0  # per parameter, compared with the stock job
         self._steps = 0  # of an optimizer, since the room was set
         self._is_new_step = False
         self._is_placed = True
-        self._rank = 0
-        self._shapes: Shapes = {}
-        self._has_first_format = self._has_seen_forward = False
-        self._step_began = time.perf_counter()
-        self.choice: Choice | None = None
+        self.adapter_rank = 0
+        self._numel = 0
+        self.shapes: Shapes = {}
+        self.like = torch.zeros(1, dtype=torch.float32, device="cpu")
+        self.gradient_dtype = torch.float32
         self.get_conditions: Callable[[], RunConditions] = RunConditions
         self.get_other_waits: Callable[[], float] = float
+        self.overlaps = True
+        self._held: list[tuple[Steps, Tensor, int]] = []
+        self._held_seconds = 0.0
         self._format: TileFormat | None
-        self._timer: StepTimer | None
-        self._select_format(None)
+        self._select_format("")
+        self.observer: FormatObserver | None = None
+        if formats.list_choices(averaging) and self.position.hosts > 1:
+            self.observer = load_feature("format choice")(self, is_elastic=in_order)
         if caution := formats.get_loss_warning(averaging):
             warn_once(caution)
         self.reducers: dict[str, QuantizedReducer] = {}
@@ -136,59 +176,53 @@ class HostMean:
 
     def set_model_shapes(self, shapes: Shapes) -> None:
         """Take the full model's shapes, which are the same on all processes, before the first plan."""
-        self._rank = find_adapter_rank(shapes)
-        self._shapes = shapes
-        self._select_format(self.chosen or None)
+        self.adapter_rank = find_adapter_rank(shapes)
+        self.shapes = shapes
 
     def change_model_shapes(self, shapes: Shapes, numel: int) -> None:
         """Plan a full model again, whose trained parameters have changed. If their number has more than
         doubled, ``auto`` chooses again, since a format that suits a head may take minutes for all layers.
         """
         (_, device, numel_before) = self._plans[""]
-        before = self._format
-        self._rank = find_adapter_rank(shapes)
-        self._shapes = shapes
-        # Before the first mean, a chosen format is that of a checkpoint, which had these parameters.
-        if self._configured == formats.AUTO_FORMAT and numel > 2 * numel_before and self._has_averaged:
-            self._has_first_format = False
-            self.choice = None
-            self._select_format(None)
-            self._replan(before, self._initial)
-        else:
-            self._select_format(self.chosen or None)  # forgets the steps that were timed
+        self.set_model_shapes(shapes)
+        if self.observer:
+            # Before the first mean, a chosen format is that of a checkpoint, which had these parameters.
+            has_grown = self.configured == formats.AUTO_FORMAT and numel > 2 * numel_before
+            is_chosen = not (self._has_averaged and (has_grown or self.observer.is_trying))
+            if has_grown and self._has_averaged:
+                self.try_format("")
+            self.observer.restart(is_chosen and bool(self.chosen))
         self.choose_residual_device(numel, device)
         self.plan(shapes, device, numel)
 
-    def choose_residual_device(self, numel: int, device: torch.device) -> bool:
-        """Decide where the residuals of ``numel`` gradient elements begin. Return whether the host has
-        the memory for them.
-        """
-        inside = self._runner.position.workers_per_host
-        fmt, _ = build_wire_format(self.averaging)
+    def choose_residual_device(self, numel: int, device: torch.device) -> None:
+        """Decide where the residuals of ``numel`` gradient elements begin."""
+        self._numel = numel
+        inside = self.position.workers_per_host
+        fmt, _ = _build_wire_format(self.chosen or self.configured)
         fits_host = fits_host_memory(numel, get_residual_itemsize(fmt, device), inside)
         may_offload = fits_host and device.type == "cuda"
-        self._room = 0 if may_offload else math.inf
+        self.room = 0 if may_offload else math.inf
         self._is_placed = not may_offload
         self._steps = 0
-        return fits_host
 
     def check_memory(self, numel: int, like: Tensor, frees_buckets: bool = False) -> None:
-        """Decide, before the first plan, where the residuals of ``numel`` gradient elements go. If a host
-        lacks the memory, ``auto`` times its steps without any on all workers. Collective.
+        """Decide, before the first plan, where the residuals of ``numel`` gradient elements go.
 
         Args:
             frees_buckets: whether this job holds one copy of the gradients less than the stock job.
         """
         self._saved_bytes = _BYTES_OF_FREED_BUCKETS if frees_buckets else 0
-        fits_host = self.choose_residual_device(numel, like.device)
+        self.choose_residual_device(numel, like.device)
         if like.is_cuda:
             add_step_listener(self)
         self._reserve_solver_handles(like.device)  # FSDP2 plans only during backward
-        if self._configured != formats.AUTO_FORMAT or self._runner.position.hosts == 1:
-            return
-        row = like.new_tensor([[fits_host]], dtype=torch.float32)
-        rows = self._gather_from_processes(row, self._runner.gather_in_shard_group)
-        self._has_memory_for_residuals = bool(rows.all())
+        self.like = like.new_zeros(1, dtype=torch.float32)
+
+    @property
+    def local_numel(self) -> int:
+        """The gradient elements that this process has planned, or before that those of its model."""
+        return sum(sum(reducer.sizes.values()) for reducer in self.reducers.values()) or self._numel
 
     def before_optimizer_step(self, optimizer: Optimizer) -> None:
         """Count the first optimizer that steps after a mean."""
@@ -204,39 +238,75 @@ class HostMean:
         if self._is_placed or self._steps < _STEPS_BEFORE_PLACING:
             return
         self._is_placed = True
-        numel = sum(sum(reducer.sizes.values()) for reducer in self.reducers.values())
+        numel = self.local_numel
         ample = read_spare_gpu_bytes(device, WIDE_MEMORY_MARGIN) / max(1, numel)
         # The stock job needs the saved bytes too, so they need no margin. But this job may fit only by them.
         spare = read_spare_gpu_bytes(device, 0.0) / max(1, numel)
         saved = min(self._saved_bytes, spare - _BYTES_LEFT_FREE)
-        self._room = max(ample, saved) * self._runner.position.workers_per_host
+        self.room = max(ample, saved) * self.position.workers_per_host
         for reducer in self.reducers.values():
-            reducer.widen_room(self._room)
+            reducer.widen_room(self.room)
 
-    def _gather_from_processes(self, row: Tensor, gather_shards: Callable[[Tensor], Tensor]) -> Tensor:
-        return gather_shards(gather_rows(row, self._runner.position, partial(self._run, row)))
+    def gather_row(self, values: Sequence[float]) -> Tensor:
+        """Return some numbers of each process, as the rows of a matrix. Collective."""
+        row = self.like.new_tensor([values])
+        rows = row.new_empty(self.position.hosts * self.position.workers_per_host, len(values))
+
+        def exchange() -> Steps:
+            received = yield UncountedRequest(CollectiveKind.GATHER, row)
+            if self.position.workers_per_host > 1:
+                received = yield UncountedRequest(CollectiveKind.GATHER_INSIDE, received)
+            rows.copy_(received)
+
+        self.run([exchange()])
+        return self.runner.gather_in_shard_group(rows)
 
     def _reserve_solver_handles(self, device: torch.device) -> None:
         """Reserve the GPU solver's handles, which the formats below 4 bits need.
 
-        ``auto`` may time those formats even where it cannot choose them.
+        ``auto`` may try those formats at any time.
         """
-        position = self._runner.position
-        if formats.is_gradient_only(self.averaging) and device.type == "cuda" and position.hosts > 1:
+        position = self.position
+        needs_solver = any(map(formats.is_gradient_only, (self.configured, self.averaging)))
+        if needs_solver and device.type == "cuda" and position.hosts > 1:
             # Autograd's thread needs them, and those of the pipeline that may encode.
             create_solver_handles(device, 1 + (position.workers_per_host > 1) + (position.hosts > 2))
 
-    def _run(self, like: Tensor, reductions: Iterable[Steps]) -> None:
+    def run(self, reductions: Iterable[Steps]) -> None:
+        """Run generators of collectives to their end, between two steps. Collective."""
         for collectives in reductions:
-            self._runner.submit(collectives, like)
-        self._runner.wait()
+            self.runner.submit(collectives, self.like)
+        self.runner.wait(recurs=False)
+
+    def _submit(self, collectives: Steps, like: Tensor, nbytes: int = 0) -> None:
+        if self.overlaps:
+            self.runner.submit(collectives, like, nbytes)
+        else:
+            self._held.append((collectives, like, nbytes))
+
+    def _wait(self, recurs: bool = True) -> None:
+        if not self._held:
+            self.runner.wait(recurs)
+            return
+        held = self._held
+        self._held = []
+        began = read_clock_after_device_sync(self.like.device) - self.runner.waited_seconds
+        for collectives, like, nbytes in held:
+            self.runner.submit(collectives, like, nbytes)
+        self.runner.wait(recurs)
+        ended = read_clock_after_device_sync(self.like.device) - self.runner.waited_seconds
+        self._held_seconds += ended - began
+
+    def read_waited_seconds(self) -> float:
+        """Return this process's waits so far, and all the time of chunks that were held back."""
+        return self.runner.waited_seconds + self._held_seconds + self.get_other_waits()
 
     def plan(self, shapes: Shapes, device: torch.device, numel: int, unit: str = "") -> None:
         """Split a unit's gradients into chunks, for a model of ``numel`` elements. Residuals of an earlier
         plan are kept, also those of parameters that this one leaves out.
         """
         if unit in self._sent_residuals:
-            self._runner.wait(recurs=False)
+            self._wait(recurs=False)
         if unit in self.reducers:
             _add_by_name(self._stored, self.reducers.pop(unit).copy_residuals())
         self._plans[unit] = shapes, device, numel
@@ -247,33 +317,42 @@ class HostMean:
 
     def _build_reducer(self, unit: str) -> QuantizedReducer:
         (shapes, device, numel) = self._plans[unit]
-        position = self._runner.position
+        position = self.position
         splits = not self._in_order and not unit  # FSDP2 hands over all of a unit at once
-        options = ChunkOptions(splits, self._may_have_cpu_peers, self._room)
+        options = ChunkOptions(splits, self._may_have_cpu_peers, self.room)
         self.reducers.pop(unit, None)  # frees its residuals first
         self._sent_residuals.discard(unit)
         self._reserve_solver_handles(device)
         reducer = QuantizedReducer(shapes, self._format, position, device, numel, self._dtype, options)
         self.reducers[unit] = reducer
-        if self._should_compile(unit, self.averaging):
+        self.like = reducer.checksum.new_zeros(1)
+        if not (self.observer and self.observer.is_trying) and self._should_compile(unit):
             reducer.compile_quantizers()
         if self._in_order:
             order = {name: index for index, name in enumerate(shapes)}
             reducer.chunks.sort(key=lambda chunk: max(order[part.name] for part in chunk.parts))
         return reducer
 
-    def _should_compile(self, unit: str, averaging: str) -> bool:
-        """Return whether compiling a format's quantizers shortens the run. Without a length, it is long."""
+    def compile_if_worthwhile(self) -> bool:
+        """Compile the quantizers where that shortens the run, and return whether any was."""
+        units = list(filter(self._should_compile, self._plans))
+        for unit in units:
+            with self._while_planning():
+                self.reducers[unit].compile_quantizers()
+        return bool(units)
+
+    def _should_compile(self, unit: str) -> bool:
+        """Return whether compiling the format's quantizers shortens the run. Without a length, it is long."""
         _, device, numel = self._plans[unit]
-        if self._rank:  # it would stall the start, and saves little beside the frozen model's passes
+        if self.adapter_rank:  # it would stall the start, and saves little beside the frozen model's passes
             return False
-        if averaging == formats.AUTO_FORMAT:  # it may choose no quantizer
+        if self._format is None:
             return False
         if not self._compiles or numel < MIN_ELEMENTS_TO_COMPILE or device.type not in _BREAK_EVEN_ELEMENTS:
             return False
-        if device.type == "cpu" and formats.parse_format(averaging).row.compiled_time == 1:
+        if device.type == "cpu" and formats.parse_format(self.averaging).row.compiled_time == 1:
             return False
-        if device.type == "cuda" and self._format and self._format.fused_quantizer:
+        if device.type == "cuda" and self._format.fused_quantizer:
             return False  # its kernels are in Triton, which torch.compile would need too
         steps = self.get_conditions().planned_steps
         return not steps or steps * numel >= _BREAK_EVEN_ELEMENTS[device.type]
@@ -281,10 +360,9 @@ class HostMean:
     # ---- a step ----
 
     def record_forward(self) -> None:
-        """Note that a training pass begins. The first format is chosen by the time since the first one."""
-        if not self._has_seen_forward:
-            self._has_seen_forward = True
-            self._step_began = time.perf_counter()
+        """Note that a training pass begins."""
+        if self.observer:
+            self.observer.record_forward()
 
     def send_residuals(self, unit: str | None = None) -> None:
         """Start to send one or all units' residuals, if the format does so and this step has not yet.
@@ -301,7 +379,7 @@ class HostMean:
                 reducer = self.reducers[name]
                 for chunk in reducer.list_residual_chunks():
                     # Without its size, since a limit on the bytes in flight would stall the forward pass.
-                    self._runner.submit(reducer.iter_residual_collectives(chunk), reducer.checksum)
+                    self._submit(reducer.iter_residual_collectives(chunk), reducer.checksum)
 
     def begin(self, unit: str = "") -> None:
         """Expect each of a unit's gradients once."""
@@ -325,8 +403,6 @@ class HostMean:
         Args:
             fill: writes their values, in the background before the next chunk is read.
         """
-        if self._timer is not None:
-            self._timer.record_gradients(gradients)
         if fill is None:
             self._add_backlog(gradients)
         else:
@@ -339,7 +415,7 @@ class HostMean:
             if all(part.name in self._gradients for part in reversed(chunk.parts)):
                 collectives = reducer.iter_all_reduce_collectives(chunk, self._gradients)
                 nbytes = reducer.count_bytes_in_flight(chunk)
-                self._runner.submit(_run_after(self._preparations, collectives), reducer.checksum, nbytes)
+                self._submit(_run_after(self._preparations, collectives), reducer.checksum, nbytes)
                 self._preparations = []
             else:
                 self._unsent += [chunk, *chunks] if self._in_order else [chunk]
@@ -352,92 +428,71 @@ class HostMean:
     def flush_into(self, get_gradients: Callable[[], Mapping[str, Tensor]]) -> None:
         """Add what remains of residuals to these flat gradients, which the caller averages itself."""
         self._has_averaged = True
-        if self._timer is not None or self._stored or self._carried:
-            gradients = get_gradients()
-            self._add_backlog(gradients)
-            if self._timer is not None:
-                self._timer.record_gradients(gradients)
+        if self._stored or self._carried:
+            self._add_backlog(get_gradients())
 
-    def finish_flushed_step(self, means: Sequence[torch.futures.Future[Tensor]]) -> None:
-        """End a step whose gradients the caller averages. If it is timed, wait for these. Collective."""
-        if self._timer is None:
-            self._step_began = time.perf_counter()
-            return
-        reducer = self.reducers[""]
-        with self._timer.pause(reducer.checksum.device):
-            for mean in means:
-                reducer.checksum.add_(mean.wait().sum(dtype=torch.float32))
-        self.finish_step()
+    def finish_flushed_step(self, last_mean: Tensor) -> None:
+        """End a step whose gradients the caller has averaged. Collective."""
+        self.passes += 1
+        if self.observer and self.observer.is_trying:
+            self._counter.count_mean(last_mean)  # an overflow reaches the first layers, which come last
+        if self.observer:
+            self.observer.end_step()
+
+    def pop_residuals(self) -> dict[str, Tensor]:
+        """Return all that is still owed to the gradients, by name and on the CPU, and forget it."""
+        self.set_format(formats.PLAIN)
+        carried = self._carried
+        self._carried = {}
+        return carried
 
     def _add_backlog(self, gradients: Mapping[str, Tensor]) -> None:
         for kept in (self._stored, self._accumulated, self._carried):
             for name in gradients.keys() & kept.keys():
                 # The mean of an unused parameter may be discarded.
                 if kept is not self._carried or gradients[name].any():
-                    _add_across_devices(gradients[name], kept.pop(name))
+                    add_across_devices(gradients[name], kept.pop(name))
 
     def wait(self) -> dict[str, Tensor]:
         """Wait for the chunks in flight, and return the gradients submitted since :meth:`begin`."""
-        self._runner.wait()
+        self._wait()
         gradients = self._gradients
         self._gradients = {}
         return gradients
 
-    def finish_step(
-        self,
-        gather_shards: Callable[[Tensor], Tensor] = lambda local: local,
-        while_planning: Callable[[], AbstractContextManager[object]] = nullcontext,
-    ) -> None:
-        """Reset the residuals if a mean overflowed, and let a format that measures choose. Collective.
-
-        Args:
-            gather_shards: joins a tensor of all processes that share this worker's model.
-            while_planning: the context of a change of format, which may compile for a minute.
-        """
+    def finish_step(self) -> None:
+        """Reset the residuals if a mean overflowed, and tell the observer. Collective."""
         self.passes += 1
-        self._step_began = time.perf_counter()
         self._has_finished_pass = True
         local = [reducer.checksum for reducer in self.reducers.values()]
-        checksums = gather_shards(local[0] if len(local) == 1 else torch.stack(local).sum(0))
-        if self._timer is not None or self._is_below_4_bits:
+        checksums = self.runner.gather_in_shard_group(
+            local[0] if len(local) == 1 else torch.stack(local).sum(0)
+        )
+        if self._is_below_4_bits or (self.observer and self.observer.is_trying):
             self._counter.count_mean(checksums)
         for unit in self.reducers:  # a name for a reducer would keep its residuals through a change of format
             self.reducers[unit].finish_step(checksums)
         self._place_residuals(checksums.device)
-        if self._timer is None:
-            self._check_optimizer(while_planning)
-            return
-        timer = self._timer
-        timer.finish_step(local[0].device)
-        is_done = timer.count >= TIMED_STEPS
-        if timer.count == 1 and self.averaging == formats.AUTO_FORMAT:  # the first step may have compiled
-            (step,) = timer.steps
-            like = local[0].to(max(timer.dtypes, key=lambda dtype: dtype.itemsize))
-            is_done = self._fit_timed_format(like, step.seconds - step.other_waits, gather_shards)
-        if is_done:
-            best, self.choice = self._choose_format(timer, gather_shards)
-            with while_planning():
-                self.set_format(best)
-
-    @property
-    def sent_format(self) -> str:
-        """The format on the wire, also before ``auto`` has chosen."""
-        return self._initial if self.averaging == self._configured else self.averaging
+        self._check_optimizer()
+        if self.observer:
+            self.observer.end_step()
 
     @property
     def _is_below_4_bits(self) -> bool:
-        bits = formats.parse_format(self.sent_format).row.bits
-        return bits is not None and bits < 4 and self._runner.position.hosts > 1
+        bits = formats.parse_format(self.averaging).row.bits
+        return bits is not None and bits < 4 and self.position.hosts > 1
 
-    def _check_optimizer(self, while_planning: Callable[[], AbstractContextManager[object]]) -> None:
+    def _check_optimizer(self) -> None:
         """Warn of ``split`` with an unproven optimizer. ``auto`` leaves any format below 4 bits then, which
         a checkpoint may have brought, or which it chose before a schedule changed the betas.
         """
-        is_chosen = self._configured == formats.AUTO_FORMAT and self._is_below_4_bits
+        is_chosen = self.configured == formats.AUTO_FORMAT and self._is_below_4_bits
         if not (is_chosen or (self.averaging == formats.SPLIT and not self._warned_of_optimizer)):
             return
         conditions = self.get_conditions()
-        if not conditions.optimizer or not conditions.find_unmeasured_optimizer(is_adapter=self._rank > 0):
+        if not conditions.optimizer or not conditions.find_unmeasured_optimizer(
+            is_adapter=self.adapter_rank > 0
+        ):
             return
         self._warned_of_optimizer = True
         advice = f"auto continues in {_FALLBACK}." if is_chosen else f"Compare it with that in {_FALLBACK}."
@@ -446,29 +501,26 @@ class HostMean:
             f"{conditions.optimizer}. {advice}"
         )
         if is_chosen:
-            with while_planning():
-                self.set_format(_FALLBACK)
+            self._fall_back()
 
     def record_optimizer_step(self) -> None:
         """Count a step. A script that keeps averaging several times in one leaves ``split``, which would
         apply most of a mean that it discards. Under ``auto`` it leaves any format below 4 bits.
         """
         self._counter.count_step()
-        if self._timer is not None:
-            self._timer.record_optimizer_step()
         if not (self._counter.is_repeated and self._is_below_4_bits):
             return
-        if self._configured in (formats.AUTO_FORMAT, formats.SPLIT):
+        if self.configured in (formats.AUTO_FORMAT, formats.SPLIT):
             announce(
-                f"The run continues in {_FALLBACK}, since {self.sent_format} does not suit {SEVERAL_MEANS}. "
+                f"The run continues in {_FALLBACK}, since {self.averaging} does not suit {SEVERAL_MEANS}. "
                 "If it accumulates gradients, run the passes inside accelerator.accumulate(model)."
             )
-            self.set_format(_FALLBACK)
+            self._fall_back()
 
     def watch_gradient_hooks(self, params: Iterable[Tensor]) -> None:
         """Look for masks among the script's hooks on these parameters, if the format would lose them."""
         if self._is_below_4_bits:
-            self._masks.watch_hooks(params, is_adapter=self._rank > 0)
+            self._masks.watch_hooks(params, is_adapter=self.adapter_rank > 0)
 
     def _check_masks(self) -> None:
         """Keep a mask from being lost: ``auto`` continues in 4 bits, and a named format is refused."""
@@ -476,75 +528,64 @@ class HostMean:
             return
         for model in self.get_conditions().models:
             self.watch_gradient_hooks(model.parameters())
-        if self._configured != formats.AUTO_FORMAT:
+        if self.configured != formats.AUTO_FORMAT:
             if self._masks.has_seen_mask:
                 raise SettingsError(
-                    f"averaging={self._configured!r} was given to a script whose hook masks a gradient",
+                    f"averaging={self.configured!r} was given to a script whose hook masks a gradient",
                     "a format below 4 bits has no zero, so it would train the masked weights",
                     f"choose averaging='auto' or {_FALLBACK!r}, or mask the gradients after backward",
                 )
         elif self._masks.has_seen_mask or self._masks.has_hook_on_pruned_weights:
-            announce(f"The run continues in {_FALLBACK}, since {self.sent_format} does not suit {MASKS}.")
-            self.set_format(_FALLBACK)
+            announce(f"The run continues in {_FALLBACK}, since {self.averaging} does not suit {MASKS}.")
+            self._fall_back()
             self._carried = {}  # the residuals were not masked
 
     # ---- the format ----
 
+    def _fall_back(self) -> None:
+        """Continue in 4 bits, from where ``auto`` chooses among the formats that remain."""
+        self.try_format(_FALLBACK)
+        if self.observer:
+            self.observer.restart(is_chosen=False)
+        else:
+            self.compile_if_worthwhile()
+
     @property
     def needs_first_format(self) -> bool:
         """Whether :meth:`choose_first_format` has yet to communicate."""
-        is_timing = self.averaging == formats.AUTO_FORMAT and self._timer is not None
-        return is_timing and not self._has_first_format
+        return self.observer is not None and self.observer.needs_first_format
 
-    def choose_first_format(
-        self, like: Tensor, gather_shards: Callable[[Tensor], Tensor] = lambda local: local
-    ) -> None:
-        """Fit ``auto``'s first steps to the link, before their first mean. Collective there.
+    def choose_first_format(self, like: Tensor) -> None:
+        """Let ``auto`` fit its first steps to the link, before their first mean. Collective there.
 
         Args:
             like: has the gradients' device and dtype.
         """
-        if self.needs_first_format:
-            self._has_first_format = True
-            seconds = read_clock_after_device_sync(like.device) - self._step_began
-            self._fit_timed_format(like, seconds, gather_shards)
-
-    def _fit_timed_format(
-        self, like: Tensor, step_seconds: float, gather_shards: Callable[[Tensor], Tensor]
-    ) -> bool:
-        """Send the next steps in the format that suits the link. Return whether the last one suffices."""
-        gather = partial(self._gather_from_processes, gather_shards=gather_shards)
-        position = self._runner.position
-        name, is_link_bound = choose_timed_format(
-            self._shapes, self._read_conditions(), position, gather, like, step_seconds
-        )
-        if formats.is_quantized(name) and not self._has_memory_for_residuals:
-            name = _WITHOUT_RESIDUALS
-        if name == self._initial:
-            return is_link_bound
-        before = self._format
-        self._initial = name
-        self._format, self._dtype = build_wire_format(name)
-        self._replan(before, name)
-        if self._timer is not None:
-            self._timer.steps.clear()  # they include another format's work
-        return False
+        self.gradient_dtype = like.dtype
+        if self.observer and self.observer.needs_first_format:
+            self.observer.choose_first_format()
 
     def set_format(self, averaging: str) -> None:
-        """Change the format, keeping all residuals. Every worker must do so between the same two steps."""
-        if self._sent_residuals:  # the reducers must not be replaced while they send
-            self._runner.wait(recurs=False)
-            self._sent_residuals.clear()
-        before = self._format
-        self._select_format(averaging)
-        self._replan(before, averaging)
+        """Change the format for good, keeping all residuals. All workers must do so at the same step."""
+        self.observer = None
+        self.overlaps = True
+        self.try_format(averaging)
+        self.compile_if_worthwhile()
 
-    def _replan(self, before: TileFormat | None, averaging: str) -> None:
-        """Move the residuals from the format ``before`` to the current one, whose name is ``averaging``."""
+    def try_format(self, averaging: str) -> None:
+        """Change the format as :meth:`set_format` does, but leave the choice open, and compile nothing."""
+        if self._sent_residuals:  # the reducers must not be replaced while they send
+            self._wait(recurs=False)
+            self._sent_residuals.clear()
+        before = self._format, self._dtype
+        self._select_format(averaging)
+        if (self._format, self._dtype) != before or self._stored:
+            with self._while_planning():
+                self._replan(before[0])
+
+    def _replan(self, before: TileFormat | None) -> None:
+        """Move the residuals from the format ``before`` to the current one."""
         if before is not None and self._format == before:
-            for unit in self._plans:
-                if self._should_compile(unit, self.averaging):
-                    self.reducers[unit].compile_quantizers()
             return
         rest = self._stored
         self._stored = {}
@@ -553,48 +594,31 @@ class HostMean:
                 _add_by_name(rest, self.reducers.pop(unit).copy_residuals())
             reducer = self._build_reducer(unit)
             # From 4 bits up, a residual of a coarser format would be dropped as that of a spike.
-            if formats.is_gradient_only(averaging):
+            if formats.is_gradient_only(self.averaging):
                 rest = reducer.load_residuals(rest, estimates_state=False)
         residuals = {key: x for key, x in rest.items() if not get_param_name_from_state_key(key) and x.any()}
         # On the CPU, since the next step's activations may need the device's memory.
         _add_by_name(self._carried, {name: x.cpu() for name, x in residuals.items()})
 
-    def _select_format(self, chosen: str | None) -> None:
-        name = self._configured if chosen is None else chosen
+    def _select_format(self, chosen: str) -> None:
+        """Take a chosen format, or with an empty string the configured one."""
+        name = chosen or self.configured
         formats.check_all_reduce_averaging(name)
-        self._format, self._dtype = build_wire_format(self._initial if name == self._configured else name)
-        self.averaging = name
-        self.chosen = chosen or ""
-        runner = self._runner
-        is_settled = formats.uses_adapter_format(name, self._rank)  # its choices send an adapter alike
-        measures = formats.list_choices(name) and runner.position.hosts > 1 and not is_settled
-        self._timer = StepTimer(lambda: runner.waited_seconds, self.get_other_waits) if measures else None
+        self.averaging = formats.PLAIN if name == formats.AUTO_FORMAT else name
+        self.chosen = "" if name == formats.AUTO_FORMAT else chosen
+        self._format, self._dtype = _build_wire_format(self.averaging)
 
-    def _read_conditions(self) -> RunConditions:
+    def read_conditions(self) -> RunConditions:
+        """Return the run's conditions, with what the means so far have shown."""
         conditions = self.get_conditions()
+        # In the second step it is too early to tell this from an evaluation, so it counts as the rule.
+        if conditions.began_without_gradients and self.passes == 2:
+            conditions = conditions._replace(can_look_ahead=False)
         # Where steps are not reported, as under a lighthouse, all means would seem to belong to one.
         if not conditions.can_use_idle_link:
             return conditions
         has_several = self._counter.steps_with_several > 0 or self._counter.has_several_in_this_step()
         return conditions._replace(has_several_means=has_several)
-
-    def _choose_format(
-        self, timer: StepTimer, gather_shards: Callable[[Tensor], Tensor]
-    ) -> tuple[str, Choice]:
-        reducers = list(self.reducers.values())
-        run = partial(self._run, reducers[0].checksum)
-        chooser = FormatChooser(
-            timer,
-            reducers,
-            self._runner.position,
-            run,
-            gather_shards,
-            self._read_conditions(),
-            self.sent_format,
-            partial(self._should_compile, self._unit),
-            self._rank,
-        )
-        return chooser.choose(self.averaging)
 
     # ---- checkpoints ----
 
@@ -606,7 +630,7 @@ class HostMean:
             _add_by_name(state, {name + suffix: x.clone() for name, x in kept.items()})
         if self._format and self._format.takes_turn:
             state |= {_TURN + unit: torch.tensor([turn]) for unit, turn in self._turns.items()}
-        return state | encode_choice(self._configured, self.chosen)
+        return state | encode_choice(self.configured, self.chosen)
 
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
         """Restore what :meth:`state_dict` returned. A change of format is restored only if both runs were
@@ -618,12 +642,12 @@ class HostMean:
         # The signs that split has sent ahead are sent again, from the new residuals.
         if self.averaging == formats.SPLIT and self._sent_residuals:
             self._sent_residuals.clear()
-            self._runner.wait(recurs=False)
+            self._wait(recurs=False)
 
         before = self.averaging
-        self._select_format(decode_choice(self._configured, state) or None)
-        self._has_first_format = self._has_seen_forward = False
-        self.choice = None
+        self._select_format(decode_choice(self.configured, state))
+        if self.observer:
+            self.observer.restart(is_chosen=bool(self.chosen))
         rest = {key: x for key, x in state.items() if not key.startswith(":") and not key.endswith(_CARRIED)}
         for unit in self._plans:
             reducer = self.reducers[unit] if self.averaging == before else self._build_reducer(unit)
@@ -639,6 +663,7 @@ class HostMean:
         self.reducers = {}
         self._plans = {}
         self._sent_residuals = set()
+        self._held = []
         self.load_state_dict({})
 
 
@@ -662,12 +687,19 @@ def split_by_parameter(buffer: Tensor, sizes: Mapping[str, int]) -> dict[str, Te
     return dict(zip(sizes, torch.split(buffer, list(sizes.values())), strict=True))
 
 
+def _build_wire_format(averaging: str) -> tuple[TileFormat | None, torch.dtype]:
+    """Return how a format quantizes matrices, if at all, and the dtype in which it sends the rest."""
+    fmt = formats.build_format(averaging) if formats.is_quantized(averaging) else None
+    return fmt, torch.bfloat16 if averaging == "bf16" else torch.float32
+
+
 def _add_by_name(totals: dict[str, Tensor], tensors: Mapping[str, Tensor]) -> None:
     for name, tensor in tensors.items():
         totals[name] = tensor + totals[name].to(tensor) if name in totals else tensor
 
 
-def _add_across_devices(total: Tensor, other: Tensor) -> None:
+def add_across_devices(total: Tensor, other: Tensor) -> None:
+    """Add a flat tensor to another, bringing only a part of it to that device at a time."""
     size = len(total) if other.device == total.device else _COPY_ELEMENTS
     for target, chunk in zip(torch.split(total, size), torch.split(other, size), strict=True):
         target.add_(chunk.to(total.device))

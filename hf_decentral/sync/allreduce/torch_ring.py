@@ -5,8 +5,9 @@ from __future__ import annotations
 import math
 import weakref
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 import torch
 from torch import Tensor
@@ -17,8 +18,14 @@ from hf_decentral.sync.codecs.gradients.formats import PLAIN
 from hf_decentral.sync.replicas.ddp import average_bucket
 
 if TYPE_CHECKING:
-    from hf_decentral.sync.allreduce.choice import RunConditions
+    from hf_decentral.sync.allreduce.low_bit_rule import RunConditions
     from hf_decentral.sync.replicas.torch_hooks import TorchHook
+
+
+class _Traffic(Protocol):
+    ring_bytes: float
+
+    def time_wait(self) -> AbstractContextManager[None]: ...
 
 
 class AutoFormatHook:
@@ -39,7 +46,7 @@ class AutoFormatHook:
         group: Any,
         itemsize: int,
         has_low_latency: bool,
-        count_bytes: Callable[[float], None],
+        traffic: _Traffic,
     ) -> None:
         self._reducer = reducer
         self._group = group
@@ -48,7 +55,7 @@ class AutoFormatHook:
         self._ring_formats: set[str] = set()
         if group is not None:
             self._ring_formats = {PLAIN, "bf16"} if has_low_latency else {PLAIN}
-        self._count_bytes = weakref.WeakMethod(count_bytes)
+        self._traffic = weakref.ref(traffic)
         self._means: list[torch.futures.Future[Tensor]] = []
 
     def compete_with(self, hook: TorchHook) -> None:
@@ -56,7 +63,7 @@ class AutoFormatHook:
         self._script_hook = hook
         self._ring_formats.add(PLAIN)
         mean = self._reducer._mean
-        shapes = list(mean._shapes.values())
+        shapes = list(mean.shapes.values())
         mean.get_conditions = partial(_add_script_hook, mean.get_conditions, hook, shapes, self._itemsize)
 
     def __call__(self, bucket: Any) -> torch.futures.Future[Tensor]:
@@ -66,29 +73,43 @@ class AutoFormatHook:
             self._means = []
             if mean.needs_first_format:
                 mean.choose_first_format(bucket.buffer())
-        if mean.sent_format not in self._ring_formats:
+        if mean.averaging not in self._ring_formats:
             return self._reducer.reduce(bucket)
 
         mean.flush_into(partial(self._reducer.split_bucket, bucket))
-        if mean.sent_format == PLAIN and self._script_hook:
-            shapes = [param.shape for param in bucket.parameters()]
-            nbytes = self._script_hook.estimate_bytes(shapes, bucket.buffer().itemsize, steps=1)
-            future = self._script_hook(bucket)
-        elif mean.sent_format == PLAIN:
-            future = start_plain_mean(bucket, self._group).then(lambda summed: summed.value()[0])
-            nbytes = bucket.buffer().nbytes
+        traffic = self._traffic()
+        time_wait = traffic.time_wait if traffic else nullcontext
+        if mean.overlaps:
+            future, nbytes = self._start_mean(bucket)
         else:
-            future = average_bucket(self._group, bucket, torch.bfloat16)
-            nbytes = bucket.buffer().numel() * torch.bfloat16.itemsize
-        if count_bytes := self._count_bytes():
-            count_bytes(nbytes)
+            with time_wait():
+                future, nbytes = self._start_mean(bucket)
+                future.wait()
+        if traffic:
+            traffic.ring_bytes += nbytes
 
         self._means.append(future)
         if bucket.is_last():
-            means = self._means
+            futures = self._means
             self._means = []
-            mean.finish_flushed_step(means)
+            # The reducer would wait right after this hook. Here, the wait falls into the step that caused it.
+            with time_wait():
+                means = [own.wait() for own in futures]
+            mean.finish_flushed_step(means[-1])
         return future
+
+    def _start_mean(self, bucket: Any) -> tuple[torch.futures.Future[Tensor], float]:
+        """Return the future of a bucket's mean on the ring, and its bytes."""
+        gradients = bucket.buffer()
+        if self._reducer._mean.averaging != PLAIN:
+            nbytes = gradients.numel() * torch.bfloat16.itemsize
+            return average_bucket(self._group, bucket, torch.bfloat16), nbytes
+        if self._script_hook:
+            shapes = [param.shape for param in bucket.parameters()]
+            return self._script_hook(bucket), self._script_hook.estimate_bytes(
+                shapes, gradients.itemsize, steps=1
+            )
+        return start_plain_mean(bucket, self._group).then(lambda summed: summed.value()[0]), gradients.nbytes
 
 
 def _add_script_hook(
@@ -99,8 +120,4 @@ def _add_script_hook(
 ) -> RunConditions:
     conditions = get_conditions()
     nbytes = hook.estimate_bytes(shapes, itemsize, conditions.planned_steps)
-    return conditions._replace(
-        stock_itemsize=nbytes / sum(map(math.prod, shapes)),
-        script_hook=hook.name,
-        ring_latency=conditions.ring_latency or 0.0,
-    )
+    return conditions._replace(plain_itemsize=nbytes / sum(map(math.prod, shapes)), script_hook=hook.name)

@@ -1,1 +1,1 @@
-"""Time steps, and rank methods by time to a loss, for ``plan``, both ``auto`` settings and the report."""
+"""Rank methods by their time to a loss, for ``plan``, ``auto`` and the report."""

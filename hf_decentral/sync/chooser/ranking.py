@@ -12,7 +12,7 @@ TIE_RATIO = 1.03
 SAME_LOSS_RATIO = 1.05
 """A method with at most this step ratio counts as keeping the loss."""
 WORTH_MORE_STEPS = 1.2
-"""Any other method must reach the same loss this many times as soon."""
+"""The planner counts on any other method only if it predicts the same loss this many times as soon."""
 
 
 class Cost(NamedTuple):
@@ -33,39 +33,36 @@ class Choice(NamedTuple):
     """What ``auto`` has chosen in a run, and the figures behind that. They are 0 if no step was timed.
 
     Attributes:
-        averaging: a gradient format, or a schedule of streamed gossip. With ``plain`` it is the stock job.
-        step_seconds: the predicted step of that method.
-        stock_seconds: the predicted step of the same job without this package.
-        compute_seconds: the slowest worker's step without any communication.
+        averaging: a gradient format, or gossip's averaging. All-Reduce in ``plain`` is the stock job.
+        step_seconds: the timed step of that method.
+        stock_seconds: the step of the same job without this package.
+        is_stock_timed: whether that was timed. If not, it is the time in which the link carries its bytes,
+            and so a lower bound.
         obstacle: what has ruled out other methods, as a phrase such as "sparse gradients".
         is_from_checkpoint: whether a resumed run has kept its earlier choice.
-        gossip_gain: how many times as soon streamed gossip would reach the loss, if ``auto`` has passed it
-            over only because of ``gossip_doubt``.
-        gossip_doubt: why gossip may not suit the script, as a clause.
+        gossip_doubt: why gossip may not suit the script, as a clause; empty unless it would be worth a try.
         needs_known_loop: whether the choice holds only while ``auto`` knows the script's whole loop.
         topology: ``"allreduce"``, or the topology on which the workers gossip.
-        is_stock_timed: whether the stock job's step was timed. If not, ``stock_seconds`` is the time in which
-            the link carries its bytes, and so a lower bound; or 0.
-        is_final: False while other methods are being tried, and this one is only the best so far.
+        is_final: False while methods are being tried, of which this is one.
+        unwatched_steps: the steps before this choice's trial in which the link may have changed already.
     """
 
     averaging: str
     step_seconds: float = 0.0
     step_ratio: float = 1.0
     stock_seconds: float = 0.0
-    compute_seconds: float = 0.0
+    is_stock_timed: bool = False
     obstacle: str = ""
     is_from_checkpoint: bool = False
-    gossip_gain: float = 0.0
     gossip_doubt: str = ""
     needs_known_loop: bool = False
     topology: str = "allreduce"
-    is_stock_timed: bool = False
     is_final: bool = True
+    unwatched_steps: int = 0
 
 
 def choose_method[Method](costs: Mapping[Method, Cost]) -> Method:
-    """Return the method that ``auto`` takes. A run, its advice and the planner all ask this function.
+    """Return the method that the planner expects ``auto`` to take.
 
     It is the most exact one within 5 % of the fastest, among those that keep the loss. One that needs more
     steps wins only if it is :data:`WORTH_MORE_STEPS` times as soon at the same loss.

@@ -14,6 +14,7 @@ import numpy as np
 from hf_decentral.sync.chooser import table
 from hf_decentral.sync.codecs.gradients import formats
 
+ASSUMED_GPU_TOKENS = 2048  # in a step. That is few, so the run counts as rather short.
 _MEASURED_TOPOLOGIES = "aer", "complete", "auto"
 # Within 0.1 % of plain gossip's loss, by benchmarks/plans/codecs.yaml. That trains all weights.
 _ACCURATE_CODECS = formats.PLAIN, "bf16", "int8", "int4"

@@ -91,12 +91,12 @@ def average_diverged_tensors(model: nn.Module, transport: Transport) -> None:
 _SECOND_MOMENTS = ("exp_avg_sq", "max_exp_avg_sq")
 
 
-def average_optimizer_state(optimizer: Optimizer, transport: Transport) -> None:
+def average_optimizer_state(optimizer: Optimizer, transport: Transport, divides: bool = True) -> None:
     """Average an optimizer's state over all workers, for a switch from gossip to All-Reduce. Collective.
 
-    Moments are averaged. Adam's second moment is also divided by the number of workers, because it mostly
-    measures gradient noise, and averaging gradients reduces the noise variance by that factor. Where
-    the workers' gradients agree it measures none, so it stays above Adam's floor.
+    Moments are averaged. If ``divides``, Adam's second moment is also divided by the number of workers,
+    because it mostly measures gradient noise, and averaging gradients reduces the noise variance by that
+    factor. Where the workers' gradients agree it measures none, so it stays above Adam's floor.
 
     A worker that skipped updates has a lower step count, or no state yet. All other state of a parameter is
     therefore copied from the worker that updated it most often. Hyperparameters come from worker 0.
@@ -112,6 +112,8 @@ def average_optimizer_state(optimizer: Optimizer, transport: Transport) -> None:
             optimizer.state[p][name] = _average_optimizer_state_entry(spec, local_value, p.device, transport)
     for group in optimizer.param_groups:
         group.update(transport.gather({k: v for k, v in group.items() if isinstance(v, int | float)})[0])
+        if not divides:
+            continue
         for p in group["params"]:
             _divide_second_moments(optimizer.state.get(p, {}), group, transport.workers)
 

@@ -23,7 +23,6 @@ from torch.utils.hooks import RemovableHandle
 from hf_decentral.sync.allreduce.look_ahead import is_stepping_in_no_sync
 from hf_decentral.sync.allreduce.reducer.guard import ReducerGuard
 from hf_decentral.sync.allreduce.reducer.owners import find_synchronizer
-from hf_decentral.sync.chooser.ranking import Choice
 from hf_decentral.sync.codecs.gradients.formats import AUTO_FORMAT, PLAIN, SPLIT, is_quantized
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.handlers.config import SyncConfig
@@ -56,7 +55,6 @@ from hf_decentral.sync.transport.groups import (
     create_ring_group,
     destroy_unused_groups,
 )
-from hf_decentral.sync.transport.script_totals import script_collectives
 from hf_decentral.sync.transport.stopwatch import Stopwatch
 from hf_decentral.topology.base import Hosts
 from hf_decentral.utils.launched import read_launch_info
@@ -64,8 +62,8 @@ from hf_decentral.utils.log import format_with_unit
 from hf_decentral.utils.wrappers import unwrap_compiled
 
 if TYPE_CHECKING:
-    from hf_decentral.sync.allreduce.choice import PredictStream, RunConditions
     from hf_decentral.sync.allreduce.hooks import QuantizedAllReduce
+    from hf_decentral.sync.allreduce.low_bit_rule import RunConditions
     from hf_decentral.sync.allreduce.torch_ring import AutoFormatHook
 
 logger = logging.getLogger(__name__)
@@ -78,7 +76,6 @@ class AllReduceHandler(SyncHandler):
     Attributes:
         adds_bucket_views: whether the gradients are views of DDP's buckets without the script's asking.
         on_forward: a callback that runs before DDP communicates at the start of a forward pass.
-        predict_stream: lets ``auto`` weigh streamed gossip too; None unless the run has ``method=auto``.
     """
 
     reduces_gradients = True
@@ -95,7 +92,6 @@ class AllReduceHandler(SyncHandler):
         self._hook_handles: list[RemovableHandle] = []
         self._warned_of_local_steps = False
         self.on_forward: Callable[[], None] = lambda: None
-        self.predict_stream: PredictStream | None = None
         self._all_reduce_counts: weakref.WeakKeyDictionary[nn.Module, int] = weakref.WeakKeyDictionary()
         self._passes_at_last_step: weakref.WeakKeyDictionary[Optimizer, int] = weakref.WeakKeyDictionary()
         self._quantized_buckets = weakref.WeakKeyDictionary[object, tuple[weakref.ref[nn.Module], int]]()
@@ -141,7 +137,7 @@ class AllReduceHandler(SyncHandler):
                     ring = create_ring_group(model, self.config.comm_timeout)
             itemsize = max(param.itemsize for param in model.parameters() if param.requires_grad)
             hook_state.hook = hook_state.auto_hook = AutoFormatHook(
-                reducer, ring, itemsize, self.state.has_low_latency, self.traffic.add_ring_bytes
+                reducer, ring, itemsize, self.state.has_low_latency, self.traffic
             )
         model.register_comm_hook(hook_state, comm_hook)
 
@@ -162,20 +158,25 @@ class AllReduceHandler(SyncHandler):
         self.config = replace(self.config, averaging=PLAIN, look_ahead=None)
         for reducer in self.quantized_all_reduces:
             reducer.set_format(PLAIN)
-            reducer._mean.choice = None
 
-    def stop_averaging(self) -> None:
-        """Leave the prepared models and optimizers ready for another method, and drop them. Collective."""
+    def stop_averaging(self) -> list[QuantizedAllReduce]:
+        """Leave the prepared models and optimizers ready for another method, and drop them. Collective.
+
+        Returns:
+            The reducers, which still owe their residuals to the next gradients.
+        """
         models = [*map(unwrap_compiled, self.models), *self.state.trained_models]
+        reducers = self.quantized_all_reduces
         self.look_ahead.stop(models)
         self.traffic.store_sent_bytes_and_waited_seconds()
-        for reducer in self.quantized_all_reduces:
-            reducer.detach_from_fsdp()
-            reducer.close()
+        for reducer in reducers:
+            reducer.hand_over()
         for model in models:
             vars(model).pop("_pre_forward", None)
         self.state.chosen_formats = []
         self.release_models_and_optimizers()
+        self.quantized_reducers.clear()
+        return reducers
 
     def _schedule_replica_check(self, model: DistributedDataParallel) -> None:
         """If a periodic or requested check is due, compare the workers' weights at the end of this backward
@@ -292,15 +293,21 @@ class AllReduceHandler(SyncHandler):
         reducer = create_and_track_process_groups(
             partial(QuantizedAllReduce, config.averaging, hosts, timeout, config.mesh)
         )
-        has_ring = self._may_use_torch_ring(model)
+        itemsize = 0
+        if self._may_use_torch_ring(model):
+            itemsize = max(param.itemsize for param in model.parameters() if param.requires_grad)
         reducer._mean.get_conditions = partial(
-            _get_run_conditions, self.state, _count_link_users(hosts), has_ring, self.predict_stream
+            _get_run_conditions, self.state, _count_link_users(hosts), itemsize
         )
         reducer._mean.get_other_waits = partial(
             _read_other_waits, self.traffic.stopwatch, self.messages.transport_if_open
         )
         self.quantized_reducers[unwrap_compiled(model)] = reducer
         return reducer
+
+    def read_conditions(self, itemsize: int) -> RunConditions:
+        """Return the conditions under which a model with gradients of this size would be averaged."""
+        return _get_run_conditions(self.state, 1.0, itemsize)
 
     def prepare_model(self, model: nn.Module) -> None:
         """Register a model for gradient averaging, and make its DDP forward pass raise :class:`PeerLost` if a
@@ -327,7 +334,7 @@ class AllReduceHandler(SyncHandler):
             mean = self.quantized_reducers[model]._mean
             mean.record_forward()
             synchronizer = find_synchronizer(model)
-            if synchronizer and mean.sent_format != PLAIN:
+            if synchronizer and mean.averaging != PLAIN:
                 synchronizer.averager.divide_first_bucket()
         self.look_ahead.apply_offsets_if_training(model)
         if not self._sends_residuals_at_backward:
@@ -448,7 +455,7 @@ class AllReduceHandler(SyncHandler):
         residuals = iter(state)
         for reducer in self.quantized_all_reduces:
             reducer.load_state_dict(next(residuals, {}))
-        self._record_chosen_formats()
+        self.record_chosen_formats()
         self.look_ahead.watch_passes()  # the checkpoint's format may look ahead
 
     @_disable_dynamo
@@ -459,14 +466,16 @@ class AllReduceHandler(SyncHandler):
         self.look_ahead.record_optimizer_step()
         for reducer in self.quantized_all_reduces:
             reducer._mean.record_optimizer_step()
-            if reducer in self._quantized_buckets and is_quantized(reducer._mean.sent_format):
-                # Stock DDP's buckets are given up once auto quantizes, since smaller ones overlap more.
-                model_ref, nbytes = self._quantized_buckets.pop(reducer)
+            if reducer in self._quantized_buckets:
+                # Stock DDP's buckets are given up while auto quantizes, since smaller ones overlap more.
+                model_ref, nbytes = self._quantized_buckets[reducer]
                 model = model_ref()
                 synchronizer = None if model is None else find_synchronizer(model)
                 if synchronizer:
-                    synchronizer.averager.limit_buckets(nbytes)
-        self._record_chosen_formats()
+                    synchronizer.averager.limit_buckets(
+                        nbytes if is_quantized(reducer._mean.averaging) else None
+                    )
+        self.record_chosen_formats()
 
     def _count_passes_for(self, optimizer: Optimizer) -> int:
         models = self.models if len(self.models) == 1 else find_trained_models(optimizer, self.models)
@@ -478,14 +487,15 @@ class AllReduceHandler(SyncHandler):
         synchronizer = find_synchronizer(model)
         return synchronizer.averager.passes if synchronizer else self._all_reduce_counts.get(model, 0)
 
-    def _record_chosen_formats(self) -> None:
+    def record_chosen_formats(self) -> None:
+        """Copy the models' formats, and the latest choice, to the run's state."""
         self.state.chosen_formats = [reducer._mean.chosen for reducer in self.quantized_all_reduces]
-        self.state.choice = self.find_choice() or self.state.choice
-
-    def find_choice(self) -> Choice | None:
-        """Return what ``auto`` has chosen for the last model that has timed its steps, if any has."""
-        choices = [reducer._mean.choice for reducer in self.quantized_all_reduces]
-        return next(filter(None, reversed(choices)), None)
+        observers = filter(None, (reducer._mean.observer for reducer in self.quantized_all_reduces))
+        choices = [(own.choice, own.link) for own in observers if own.choice and own.link]
+        if choices and choices[-1][0] is not self.state.choice:
+            choice, link = choices[-1]
+            bandwidth = link.bits_per_second * _count_link_users(self.messages.find_worker_hosts())
+            self.state.record_choice(choice, link._replace(bits_per_second=bandwidth))
 
 
 class _GradientTraffic(Traffic):
@@ -494,9 +504,6 @@ class _GradientTraffic(Traffic):
     handler: AllReduceHandler
     ring_bytes = 0.0
     times_ddp = False
-
-    def add_ring_bytes(self, count: float) -> None:
-        self.ring_bytes += count
 
     @property
     def sent_bytes(self) -> float:
@@ -626,21 +633,16 @@ class _CommHookState:
         return {}  # DDP pickles its hooks, but its copy does not call them
 
 
-def _get_run_conditions(
-    state: RunState, link_users: float, has_ring: bool, predict_stream: PredictStream | None
-) -> RunConditions:
-    """Return the conditions of a model, whose plain gradients torch's ring averages if ``has_ring``."""
+def _get_run_conditions(state: RunState, link_users: float, plain_itemsize: int) -> RunConditions:
     conditions = state.get_run_conditions(link_users, can_use_idle_link=True)
-    conditions = conditions._replace(predict_stream=predict_stream)
     if state.stock != StockJob():  # the model is sharded
-        return conditions._replace(stock_itemsize=torch.bfloat16.itemsize * state.stock.relative_traffic)
-    round_trips = 0 if state.has_low_latency else len(state.machines.places) - 1
-    return conditions._replace(ring_latency=round_trips * state.round_trip) if has_ring else conditions
+        return conditions._replace(sharded_itemsize=torch.bfloat16.itemsize * state.stock.relative_traffic)
+    return conditions._replace(plain_itemsize=plain_itemsize)
 
 
 def _read_other_waits(stopwatch: Stopwatch, transport: ProcessTransport | None) -> float:
-    """Return the seconds in the collectives of torch, the Trainer and the script."""
-    return stopwatch.seconds + script_collectives.seconds + (transport.waited_seconds if transport else 0.0)
+    """Return the seconds in the collectives of torch and the Trainer. Every method keeps the script's."""
+    return stopwatch.seconds + (transport.waited_seconds if transport else 0.0)
 
 
 def _count_link_users(hosts: Hosts) -> float:

@@ -71,7 +71,7 @@ class SyncHandler:
     one_model: OneModel | None = None
     """Gives a script that reads its model the workers' mean; None unless several workers gossip."""
     successor: SyncHandler | None = None
-    """The handler that has replaced this one, once ``method=auto`` has turned to gossip."""
+    """The handler that has replaced this one, while ``method=auto`` uses the other engine."""
 
     def __init__(self, config: SyncConfig) -> None:
         self.config = config
@@ -108,6 +108,7 @@ class SyncHandler:
         self.traffic.continue_from(earlier.traffic)
         self.messages = earlier.messages
         self.messages.handler = self
+        self.successor = None
         earlier.successor = self
 
     @property
@@ -215,7 +216,7 @@ class SyncHandler:
         """Return the context for a backward pass, which raises :class:`PeerLost` for a lost worker;
         ``sync_gradients`` is False while gradients only accumulate.
         """
-        with self.translate_errors(), self.traffic.time_backward(sync_gradients):
+        with self.translate_errors(), self.tally.time_part("backward"):
             yield
 
     def discard_gradients_if_worker_lost(self, expected_workers: int) -> bool:

@@ -128,7 +128,7 @@ class _AllGatherWatcher:
         warn_once(f"The loss may use features that are gathered from all workers: {_HARM}. If so, {_ADVICE}.")
 
     def _list_choosing_handlers(self) -> list[SyncHandler]:
-        return [own for own in self.handlers if own.state.began_under_auto and own.state.choice is None]
+        return [own for own in self.handlers if own.state.began_under_auto and own.reduces_gradients]
 
     def _is_any_handler_gossiping(self) -> bool:
         for handler in self.handlers:

@@ -126,13 +126,24 @@ class GossipHandler(SyncHandler):
         """Stop gossip: finish the pending parameter exchanges, remove the gossip hooks from the optimizers,
         and free the process groups.
         """
+        self.remove_from_optimizers()
+        super().close()
+
+    def share_loss_scale(self, scaler: Any) -> None:
+        """Give all workers the smallest scale of fp16, before they average gradients. Collective."""
+        if scaler is not None:
+            states = self.gather(scaler.state_dict())
+            scaler.load_state_dict(min(states, key=lambda state: state.get("scale", 0)))
+
+    def remove_from_optimizers(self) -> None:
+        """Make the optimizers' steps local again, and drop them and the models."""
         self.traffic.store_sent_bytes_and_waited_seconds()
         skipped_steps.stop_watching(self.handles)
         for handle in self.handles:
             handle.remove()
             handle.transport.release()
             _decentralized_optimizers.discard(handle.optimizer)
-        super().close()
+        self.release_models_and_optimizers()
 
     def before_backward(self, loss: Tensor, scaler: GradScaler | None) -> None:
         """Record the loss for the averaging methods that weight workers by it, such as AL-DSGD."""

@@ -91,7 +91,7 @@ class JobClock:
             return
 
         busy = seconds - waited - collectives
-        if part.endswith("backward") and not self._has_seen_backward:
+        if part == "backward" and not self._has_seen_backward:
             self._has_seen_backward = True
             if self.steps and self._is_sampling:
                 self.first_passes.append((self._step["computing"] + self._step["exchange"], busy))

@@ -56,6 +56,8 @@ class NodeGossipHandler(GossipHandler):
     def group_node_processes_into_one_worker(self, model: nn.Module) -> None:
         """Make this process's node one worker, if the run and its first model allow it. Collective."""
         nodes = find_nodes(tuple(self.state.machines.hosts))
+        if self.node is not None:
+            self.state.nodes = nodes  # method=auto may have left gossip meanwhile
         if self.node is not None or not self._are_workers(nodes):
             return
         if not self._is_required and (obstacle := max(self.gather(_name_obstacle_to_ddp(model)))):

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import logging
-from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from statistics import fmean
 from typing import TYPE_CHECKING, Any
 from weakref import WeakSet, ref
 
@@ -23,10 +21,9 @@ from hf_decentral.sync.transport.places import Place
 from hf_decentral.utils.launched import read_launch_info
 
 if TYPE_CHECKING:
-    from hf_decentral.sync.allreduce.choice import RunConditions
+    from hf_decentral.sync.allreduce.low_bit_rule import RunConditions
 
 logger = logging.getLogger(__name__)
-_RECENT_STEPS = 8
 OWN_LOOP = "the script's own training loop"
 NEGLIGIBLE_SENDING_SECONDS = 0.05
 """A shorter transfer shows the overheads of the hosts more than their link."""
@@ -72,12 +69,10 @@ class StockJob:
 
     Attributes:
         library: the name of the library, such as DDP or FSDP.
-        fastest_method_name: the name of its fastest way to train on several machines.
-        relative_traffic: that method's bytes between machines, relative to an All-Reduce in 16 bits.
+        relative_traffic: the bytes of its best way between machines, relative to an All-Reduce in 16 bits.
     """
 
     library: str = "DDP"
-    fastest_method_name: str = "DDP with bf16 gradients"
     relative_traffic: float = 1.0
 
 
@@ -93,9 +88,6 @@ class Shares:
         has_fixed_speeds: whether the shares ignore ``equal_share_seconds``.
         equal_share_seconds: each worker's time for an equal share; None unless speeds are measured.
         single_pass_workers: the workers whose memory is too small for a second pass in a step.
-        pass_sizes: the size of each of this worker's passes, as a fraction of the global batch's cost.
-        pass_tokens: the padded tokens of this worker's passes in each recent step, if lengths differ.
-        pass_overhead: the fixed cost of one pass, in tokens.
     """
 
     is_balanced: bool = False
@@ -105,14 +97,6 @@ class Shares:
     has_fixed_speeds: bool = False
     equal_share_seconds: dict[int, float] | None = None
     single_pass_workers: Sequence[int] = ()
-    pass_sizes: Sequence[float] = ()
-    pass_tokens: deque[Sequence[int]] = field(default_factory=lambda: deque(maxlen=_RECENT_STEPS))
-    pass_overhead: float = 0.0
-
-    def list_relative_costs(self) -> list[float]:
-        """Return this worker's cost of each recent step as a multiple of their mean, the latest first."""
-        costs = [sum(tokens) + self.pass_overhead * len(tokens) for tokens in reversed(self.pass_tokens)]
-        return [cost / fmean(costs) for cost in costs]
 
 
 @dataclass
@@ -128,7 +112,7 @@ class RunState:
         model_bytes: the size of the first model's trained weights, on the process that has most.
         has_low_latency: whether ``auto`` found the hosts as near as on a local network.
         chosen_formats: the gradient format that was chosen for each model; empty strings until then.
-        choice: what ``averaging=auto`` or ``method=auto`` has chosen last; None until then.
+        choice: what ``auto`` has chosen last; None until then.
         choice_sending_seconds: ``sending_seconds`` of the run that has made that choice, if it was another.
         began_under_auto: whether the run began under ``method=auto``.
         script_hook: a phrase for the compression hook of torch with which ``auto`` competes; or nothing.
@@ -189,12 +173,6 @@ class RunState:
         return 8 * self.model_bytes / bandwidth if bandwidth else 0.0
 
     @property
-    def is_link_fast(self) -> bool:
-        """Whether the link carries all gradients too quickly for its test to time that."""
-        is_unmeasured = self.link is not None and self.link.is_lower_bound
-        return is_unmeasured and 0 < self.sending_seconds < NEGLIGIBLE_SENDING_SECONDS
-
-    @property
     def upload(self) -> float:
         """The bits per second from this machine; the slower direction's unless the launcher measured both."""
         return read_launch_info().upload or self.get_link_bandwidth()
@@ -226,8 +204,8 @@ class RunState:
 
     def get_run_conditions(self, link_users: float = 1.0, can_use_idle_link: bool = False) -> RunConditions:
         """Return the facts from which a gradient format is chosen, if ``link_users`` share the link."""
-        from hf_decentral.sync.allreduce.choice import RunConditions, are_known_optimizers
         from hf_decentral.sync.allreduce.look_ahead import is_adam
+        from hf_decentral.sync.allreduce.low_bit_rule import RunConditions, are_known_optimizers
 
         betas = self.find_betas_untested_below_4_bits()
         names = " and ".join(optimizer_type.__name__ for optimizer_type in self.optimizer_types)
@@ -235,11 +213,9 @@ class RunState:
         if betas:
             description += f" with betas ({', '.join(f'{beta:g}' for beta in betas)})"
         return RunConditions(
-            self.get_link_bandwidth() / link_users,
-            self.shares.is_balanced,
+            self.link and self.link._replace(bits_per_second=self.link.bits_per_second / link_users),
             betas is None and are_known_optimizers(self.optimizer_types),
             can_use_idle_link,
-            tuple(self.shares.list_relative_costs()),
             self.planned_steps,
             betas is None and bool(names) and all(map(is_adam, self.optimizer_types)),
             description,
@@ -247,11 +223,18 @@ class RunState:
             len(self.optimizer_types),
             self.can_look_ahead,
             is_fine_tuning=self.is_fine_tuning,
-            is_link_fast=self.is_link_fast,
             began_without_gradients=self.began_without_gradients,
             announces=not self.began_under_auto,
             has_disk_for_residuals=self.has_disk_for_residuals,
+            is_choice_final=self.choice is None or self.choice.is_final,
         )
+
+    def record_choice(self, choice: Choice, link: LinkBandwidth) -> None:
+        """Record what ``auto`` has chosen, and on which link."""
+        self.choice = choice
+        self.choice_sending_seconds = 0.0
+        if self.link is not None:
+            self.link = link
 
     def record_stock_job(self, obstacle: str) -> None:
         """Record that ``method=auto`` runs the stock job because of ``obstacle``, a noun phrase."""

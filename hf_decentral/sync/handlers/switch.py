@@ -104,7 +104,7 @@ class GossipThenAllReduceHandler(GossipHandler, AllReduceHandler):
             and not self._scale_is_shared
             and any(map(self.keeps_replicas_equal, self.optimizers))
         ):
-            scaler.load_state_dict(min(self.gather(scaler.state_dict()), key=lambda s: s.get("scale", 0)))
+            self.share_loss_scale(scaler)
             self._scale_is_shared = True
 
     def keeps_replicas_equal(self, optimizer: Optimizer) -> bool:

@@ -6,8 +6,8 @@ import statistics
 import time
 import weakref
 from collections import deque
-from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from dataclasses import astuple, dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -18,6 +18,7 @@ from torch.utils.hooks import RemovableHandle
 from hf_decentral.sync.replicas.parameters import get_trainable_shards
 from hf_decentral.sync.replicas.progress import transfer_totals
 from hf_decentral.sync.transport.script_totals import script_collectives
+from hf_decentral.sync.transport.stopwatch import pause_step_timers
 
 if TYPE_CHECKING:
     from hf_decentral.sync.handlers.job_clock import JobClock
@@ -115,9 +116,14 @@ class StepStatistics:
         self._steps_ever = 0
         self.reset()
 
-    def time_part(self, part: str) -> AbstractContextManager[None]:
+    @contextmanager
+    def time_part(self, part: str) -> Iterator[None]:
         """Return a context whose time counts as this part of the job, such as "checkpoints"."""
-        return nullcontext() if self.clock is None else self.clock.time_part(part)
+        with (
+            nullcontext() if self.clock is None else self.clock.time_part(part),
+            nullcontext() if part == "backward" else pause_step_timers(),
+        ):
+            yield
 
     def count_read(self, seconds: float) -> None:
         """Count a wait for the mean of all workers, as for an evaluation or a save."""

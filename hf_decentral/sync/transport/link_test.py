@@ -66,6 +66,15 @@ def ring_all_reduce_mean_(values: Tensor) -> None:
 def measure_link_bandwidth(
     all_reduce_mean_: Callable[[Tensor], object], group_size: int, model_bytes: int, device: torch.device
 ) -> LinkBandwidth:
+    """Return the bandwidth at a run's start: the launcher's figure, or else that of :func:`time_link`."""
+    if measured := read_launch_info().link:  # where the test would take dozens of long round trips
+        return LinkBandwidth(measured, False)
+    return time_link(all_reduce_mean_, group_size, model_bytes, device)
+
+
+def time_link(
+    all_reduce_mean_: Callable[[Tensor], object], group_size: int, model_bytes: int, device: torch.device
+) -> LinkBandwidth:
     """Measure the bandwidth between hosts with All-Reduces of growing size, in a few seconds. Collective.
 
     A shaped link passes a burst at once, and only then shows its rate. So the transfers grow until one has to
@@ -76,9 +85,6 @@ def measure_link_bandwidth(
         all_reduce_mean_: replaces a tensor by its mean over the members, bitwise equal on all.
         model_bytes: the same on all members; larger messages than a model's gradients are not tried.
     """
-    if measured := read_launch_info().link:  # where the test below would take dozens of long round trips
-        return LinkBandwidth(measured, False)
-
     largest = min(max(model_bytes, _SMALL_MODEL_BYTES), _MAX_BYTES)
     # Zeros would be compressed to nothing. A generator of its own leaves the script's random state.
     noise = torch.randn(largest // 4, generator=torch.Generator(), device="cpu").to(device, torch.float32)

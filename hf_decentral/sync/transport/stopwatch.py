@@ -3,16 +3,36 @@
 from __future__ import annotations
 
 import time
+import weakref
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from typing import Any
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from typing import Any, Protocol
 
 import torch
 
 DEVICES_WITH_STREAMS = ("cuda", "xpu", "npu")
 wait_wrappers: list[Callable[[Callable[[], object]], Callable[[], object]]] = []
 """Wrap each wait for the link in the middle of backward, for timers that must leave it out."""
+
+
+class StepTimer(Protocol):
+    """Times a run's steps."""
+
+    def pause(self) -> AbstractContextManager[None]:
+        """Return a context that counts towards no step."""
+
+
+step_timers: weakref.WeakSet[StepTimer] = weakref.WeakSet()
+
+
+@contextmanager
+def pause_step_timers() -> Iterator[None]:
+    """Return the context of what is no part of a step, such as an evaluation."""
+    with ExitStack() as pauses:
+        for timer in list(step_timers):
+            pauses.enter_context(timer.pause())
+        yield
 
 
 class Stopwatch:

@@ -14,9 +14,9 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from hf_decentral import script_patches
 from hf_decentral.errors import LaunchError
+from hf_decentral.features.auto.first_steps import TRIAL_STEPS
 from hf_decentral.job.config.strategy import AUTO
 from hf_decentral.plugin.plugin import DecentralizedPlugin
-from hf_decentral.plugin.trial import TRIAL_STEPS
 from hf_decentral.tools.bench.harmless import skip_states
 from hf_decentral.trainer.checkpoints.write.triggers import SaveTriggers
 from hf_decentral.trainer.interface import PluginTrainer

@@ -178,7 +178,7 @@ class StepRecorder:
             os._exit(0)
 
     def _read_choice(self) -> str:
-        """Return the format or the stream that the run has chosen by itself, if any."""
+        """Return the format or the gossip that the run has chosen by itself, if any."""
         if not self._method.settings:
             return ""
         from hf_decentral.plugin.plugin import _PLUGIN
@@ -188,7 +188,9 @@ class StepRecorder:
         choice = plugin and plugin.handler.state.choice
         if not choice:
             return ""
-        return "streamed gossip" if is_stream(choice.averaging) else str(choice.averaging)
+        if is_stream(choice.averaging):
+            return "streamed gossip"
+        return str(choice.averaging) if choice.topology == "allreduce" else f"{choice.averaging} gossip"
 
 
 def _count_sent_bytes() -> dict[str, int]:

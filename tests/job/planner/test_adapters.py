@@ -142,9 +142,9 @@ def test_auto_counts_the_step_ratio_of_the_runs_optimizer():
     profile, among = make_adapter(16), {"topologies": ["aer"], "averagings": ["plain"]}
     (row,) = (row for row in plan(profile, **among).rows if row.topology == "aer")
     job = Job.from_profile(profile, has_accumadam=False)
-    chosen, ratio = recommend_strategy(job, **among), estimate_gossip_ratio(Training(has_accumadam=False))
-    assert (chosen.topology, chosen.optim, row.optim) == ("aer", None, "accumadam")
-    assert chosen.speedup_over_allreduce == pytest.approx(row.speedup_over_allreduce * 1.02 / ratio)
+    ratio = estimate_gossip_ratio(Training(has_accumadam=False))
+    assert (row.optim, row.steps_to_same_loss) == ("accumadam", 1.02)
+    assert job.estimate_step_ratio(*recommend_strategy(job, **among)) == ratio
 
 
 @pytest.mark.parametrize(("ratios", "count"), [("{}", 1), ('{"gossip": 1.0}', 0)])

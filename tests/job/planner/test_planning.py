@@ -230,7 +230,7 @@ def test_one_worker_trains_plainly():
     assert planned.recommendation.topology == "allreduce"
     assert "nobody to average with" in planned.recommendation.why
     assert planned.rows[0].step_seconds == pytest.approx(0.25)
-    assert recommend_strategy(cluster(hosts=1)).topology == "complete"
+    assert recommend_strategy(cluster(hosts=1)) == ("complete", "plain")
 
 
 def test_a_single_host_has_only_its_own_links():
@@ -260,31 +260,27 @@ def test_choose_is_the_best_decentralized_row_and_pure():
         item = cluster(**changes)
         choice = recommend_strategy(item)
         assert choice == recommend_strategy(item)
-        topologies.build(choice.topology, item.workers, item.hosts)
-        averaging.build(choice.codec)
+        topologies.build(choice[0], item.workers, item.hosts)
+        averaging.build(choice[1])
         result = rows(plan_for(**changes))
-        row = result[choice.topology, choice.codec]
-        assert row.speedup_over_allreduce == choice.speedup_over_allreduce
+        row = result[choice]
         others = [r for r in result.values() if r.topology not in ("allreduce", "auto")]
         others = [r for r in others if not r.mark and not r.is_streamed]
         assert row.loss_adjusted_step_seconds <= TIE_RATIO * min(r.loss_adjusted_step_seconds for r in others)
-        assert f"{1000 * row.step_seconds:,.4g} ms" in choice.why
-        saved = result["allreduce", "plain"].step_seconds
-        assert f"{1000 * saved:,.4g} ms" in choice.why
 
 
 def test_choose_among_some():
     choice = recommend_strategy(cluster(link="50mbit"), topologies=["aer", "complete"], averagings=["plain"])
-    assert (choice.topology, choice.codec) == ("aer", "plain")
-    assert recommend_strategy(cluster(), topologies=["allreduce"]).topology == "complete"
+    assert choice == ("aer", "plain")
+    assert recommend_strategy(cluster(), topologies=["allreduce"]) == ("complete", "plain")
 
 
 def test_choose_what_goes_with_an_order_and_a_delay():
     tracking = recommend_strategy(
         cluster(), topologies=["ring"], averagings=["gradient_tracking"], order="atc"
     )
-    assert (tracking.topology, tracking.codec) == ("ring", "gradient_tracking")
-    assert recommend_strategy(cluster(), delay=3).topology.startswith("every(4, ")
+    assert tracking == ("ring", "gradient_tracking")
+    assert recommend_strategy(cluster(), delay=3)[0].startswith("every(4, ")
     for candidate in list_candidates(cluster(), delay=2)[0]:
         assert (candidate.order, candidate.late_by) == ("awc", 0 if candidate.rounds is None else 1)
 

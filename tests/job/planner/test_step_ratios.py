@@ -106,7 +106,7 @@ def test_a_run_on_one_machine_has_the_plans_ratio(steps):
         {"topologies": ["aer"], "averagings": ["plain"]},
     )
     [row] = [row for row in plan(job, steps=steps, **among).rows if row.topology == "aer"]
-    assert recommend_strategy(job, **among).speedup_over_allreduce == row.speedup_over_allreduce
+    assert job.estimate_step_ratio(*recommend_strategy(job, **among)) == row.steps_to_same_loss
 
 
 @pytest.fixture

@@ -19,7 +19,7 @@ from hf_decentral.plugin.node_memory import Capacity
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.utils.launched import LaunchInfo
 from tests.cells import select_cases
-from tests.plugin.auto.links import long_steps, measured_link, streaming_loops
+from tests.features.auto.links import ChangesLink, long_steps, measured_link, short_windows, streaming_loops
 from tests.plugin.backends import jobs
 from tests.plugin.deepspeed import runs
 from tests.plugin.fsdp import jobs as fsdp_jobs
@@ -160,6 +160,18 @@ def leave_stream(folder, library, run, has_own_disk=False):
     return streamed, resumed
 
 
+def return_from_stream(folder, library):
+    """Return the methods of a Trainer whose link becomes fast, its weights, and those of All-Reduce."""
+    options = AUTO | {"suffix": " wide", "max_steps": 30}
+    with measured_link(1000) as link, short_windows, jobs.open_trainer(folder, library, **options) as trainer:
+        callback = ChangesLink(link, {8: 0.001})
+        callback.plugin = trainer.plugin
+        trainer.add_callback(callback)
+        trainer.train()
+        weights = jobs.read_weights(trainer.model)
+    return callback.methods, weights, jobs.train(folder, library, **options | OFF)
+
+
 @streaming_loops()
 def resume_from_engine_files(folder):
     """Return the master weights after a step of All-Reduce from a stream's ``engine.save_checkpoint``."""
@@ -219,6 +231,7 @@ STREAMS |= {
 }
 STREAMS["one process a node stream"] = STREAMS["ZeRO-3 Trainer stream"] | {"nodes": 4}
 STREAMS["declared mesh stream"] = STREAMS["FSDP2 Trainer stream"] | {"parallelism_config": REPLICAS}
+RETURNS = "FSDP2", "ZeRO-2", "ZeRO-3"
 LEFT_STREAMS = {
     "FSDP2 Trainer leaves": STREAMS["FSDP2 Trainer stream"],
     "FSDP2 loop leaves": STREAMS["FSDP2 loop stream"],
@@ -238,6 +251,7 @@ def results(request, tmp_path_factory):
     cases |= {name: (resume, job) for name, job in (CHANGED_LINKS | SIMILAR_LINKS).items()}
     cases |= {name: (stream_and_resume, job) for name, job in STREAMS.items()}
     cases |= {name: (leave_stream, job) for name, job in LEFT_STREAMS.items()}
+    cases |= {name: (return_from_stream, {"library": name}) for name in RETURNS}
     cases["engine files"] = resume_from_engine_files, {}
     cases["one folder"] = save_over_sharded_nodes, {}
     cases["model_init"] = train_with_model_init, {}
@@ -280,6 +294,15 @@ def test_a_resume_on_a_similar_link_is_exact(results, name):
 @pytest.mark.parametrize("name", STREAMS)
 def test_a_run_turns_to_the_stream_and_resumes_it_exactly(results, name):
     runs.assert_resumed_exactly(results[name])
+
+
+@pytest.mark.ci_cells("FSDP2", "ZeRO-2")
+@pytest.mark.parametrize("name", RETURNS)
+def test_a_run_returns_from_the_stream_with_equal_nodes(results, name):
+    for methods, weights, stock in results[name]:
+        assert methods[0] == "stream" and methods[-5:] == [("allreduce", "plain")] * 5
+        runs.assert_close(weights, results[name][0][1])
+        runs.assert_close(weights, stock, 0.15)  # half of the 30 steps of at most the learning rate
 
 
 @pytest.mark.exhaustive

@@ -18,7 +18,7 @@ from hf_decentral.sync.allreduce.reduction import QuantizedReducer
 from hf_decentral.sync.replicas.parameters import get_script_optimizer
 from hf_decentral.utils.launched import FOLDER_VARIABLE
 from tests.cells import select_cases
-from tests.plugin.auto.links import measured_link
+from tests.features.auto.links import measured_link
 from tests.plugin.backends import jobs
 from tests.plugin.deepspeed import runs, scenarios
 from tests.plugin.fsdp import jobs as fsdp_jobs
@@ -79,7 +79,7 @@ def choose(folder, library=jobs.UNSHARDED, sending_steps=SLOW, is_masked=False, 
     with (
         measured_link(sending_steps),
         patch(
-            "hf_decentral.sync.allreduce.choice.has_free_host_memory", lambda _: has_memory or runs.get_node()
+            "hf_decentral.features.auto.formats.has_free_host_memory", lambda _: has_memory or runs.get_node()
         ),
         jobs.open_trainer(folder, library, **AUTO | options) as trainer,
     ):

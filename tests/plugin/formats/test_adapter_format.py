@@ -14,11 +14,13 @@ from torch.nn.parallel import DistributedDataParallel
 
 from benchmarks.simulated_all_reduce import SimulatedAllReduce
 from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments, QuantizedAllReduce
+from hf_decentral.features.auto.formats import FormatChooser
+from hf_decentral.features.auto.rule import Chooser, Step
 from hf_decentral.plugin import lifecycle
 from hf_decentral.plugin.report.format_bits import FormatBits
 from hf_decentral.sync.allreduce.buckets import get_trainable_shapes
-from hf_decentral.sync.allreduce.choice import RunConditions, are_known_optimizers
 from hf_decentral.sync.allreduce.look_ahead import PENDING
+from hf_decentral.sync.allreduce.low_bit_rule import RunConditions, are_known_optimizers
 from hf_decentral.sync.allreduce.mean import HostMean
 from hf_decentral.sync.chooser.ranking import Cost, choose_method
 from hf_decentral.sync.chooser.step_ratios import (
@@ -27,8 +29,8 @@ from hf_decentral.sync.chooser.step_ratios import (
 )
 from hf_decentral.sync.codecs.gradients.adapters import find_adapter_rank, is_measured_adapter
 from hf_decentral.sync.codecs.gradients.narrow_format import NarrowFormat
-from hf_decentral.sync.handlers.state import RunState
 from hf_decentral.sync.transport.link_test import LinkBandwidth
+from tests.features.auto.links import long_steps
 from tests.job.elastic import hosts as elastic_hosts
 from tests.job.elastic.launched import as_launched, meet
 from tests.processes import run
@@ -176,7 +178,7 @@ def train_sharded(rank):
     fully_shard(model.transformer.h[0], mesh=mesh["shard"])
     fully_shard(model, mesh=mesh["shard"])
     (reducer := QuantizedAllReduce("auto", mesh=mesh["replicate"])).attach(model)
-    reducer._mean.get_conditions = lambda: RunConditions(SLOW, has_known_optimizer=True)
+    reducer._mean.get_conditions = lambda: RunConditions(LinkBandwidth(SLOW, False), has_known_optimizer=True)
     first, last = train_by_hand(model, rank, 4)
     assert reducer._mean.chosen == "subbit" and has_narrow_chunks(reducer) and last < first - 0.3
     reducer.set_format("subbit-idle")
@@ -190,13 +192,13 @@ def test_auto_sends_the_shards_of_fsdp2_below_four_bits():
     assert all(torch.equal(first, own) for own in others)
 
 
-def train(folder, rate, resume=None, variant="lora", **changed):
+def train(folder, rate, resume=None, variant="lora", is_lower_bound=False, **changed):
     """Return a finished Trainer, and what it printed."""
     how = {"topology": "allreduce", "averaging": "auto", "max_steps": 8, "learning_rate": 1e-3} | changed
     args = DecentralizedTrainingArguments(**runs.settings(folder, **how))
     trainer = DecentralizedTrainer(make_model(variant), args, train_dataset=runs.Rows())
     with (
-        patch.object(RunState, "get_link_bandwidth", lambda _: rate),
+        patch.object(lifecycle, "measure_link_bandwidth", lambda *_: LinkBandwidth(rate, is_lower_bound)),
         redirect_stderr(io.StringIO()) as output,
     ):
         trainer.train(resume_from_checkpoint=resume)
@@ -234,14 +236,19 @@ def choose_and_resume(rank, folder):
 
 
 def choose_the_idle_link(rank, folder):
-    def predict(step, chunks, timed_work, work, transfer, busy):
-        return 1000.0 if transfer < smallest or busy else 5000.0  # the second message would be hidden
-
     starts, send = [], HostMean.send_residuals
-    smallest = 0.7 * len(join_trained(make_model())) / SLOW
+
+    def hide_the_second_message(chooser, is_exact):
+        return Step(1e9, 0.0) if chooser._current.averaging == "subbit-idle" else Step(5e9, 4e9)
+
+    def list_smallest(chooser, compute, bandwidth):
+        return [chooser._read_gradients().describe(name) for name in ("subbit-idle", "subbit")]
+
     how = {"hosts": "1,1", "gradient_accumulation_steps": 2, "save_strategy": "steps", "save_steps": 6}
     with (
-        patch("hf_decentral.sync.allreduce.step_model.predict_step_seconds", predict),
+        long_steps(),
+        patch.object(Chooser, "_read_step", hide_the_second_message),
+        patch.object(FormatChooser, "list_candidates", list_smallest),
         patch.object(
             HostMean, "send_residuals", lambda *a: starts.append(torch.is_grad_enabled()) or send(*a)
         ),
@@ -262,10 +269,8 @@ def test_auto_uses_an_idle_link_from_a_steps_first_pass_on_and_resumes_exactly(t
 
 def report_with_each_optimizer(rank, folder):
     how = {"hosts": "1,1", "averaging": "subbit", "max_steps": 3}
-    lifecycle.measure_link_bandwidth = lambda *_: LinkBandwidth(1e9, True)  # as on idle cores
-    on_one_computer = train(folder, SLOW, **how)[1]
-    lifecycle.measure_link_bandwidth = lambda *_: LinkBandwidth(1.0, False)
-    reports = [train(folder, SLOW, optim=optim, **how)[1] for optim in ("adamw_torch", "adafactor")]
+    on_one_computer = train(folder, 1e9, is_lower_bound=True, **how)[1]  # as on idle cores
+    reports = [train(folder, 1.0, optim=optim, **how)[1] for optim in ("adamw_torch", "adafactor")]
     return on_one_computer, *reports
 
 

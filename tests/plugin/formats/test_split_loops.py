@@ -16,7 +16,7 @@ from transformers import GenerationMixin, PreTrainedConfig, PreTrainedModel
 
 from hf_decentral import DecentralizedPlugin
 from hf_decentral.sync.allreduce.look_ahead import OFFSET, LookAhead
-from tests.plugin.auto.links import measured_link
+from tests.features.auto.links import measured_link
 from tests.plugin.deepspeed import runs
 
 pytestmark = pytest.mark.processes
@@ -57,9 +57,12 @@ class Loop:
         return self.model.module.weight.detach().clone()
 
 
+ONLY_INT4 = 10  # steps of sending, at which the bytes rule out all finer formats
+
+
 @contextmanager
-def open_loop(averaging="auto", *args, **settings):
-    with measured_link(4):
+def open_loop(averaging="auto", *args, sending_steps=4, **settings):
+    with measured_link(sending_steps):
         yield Loop(averaging, *args, **settings)
 
 
@@ -70,7 +73,10 @@ def discard(folder, averaging, first, every=1):
 
 
 def train_other_model(folder, averaging):
-    with open_loop(averaging, kind=nn.Linear) as loop, redirect_stderr(io.StringIO()) as output:
+    with (
+        open_loop(averaging, kind=nn.Linear, sending_steps=ONLY_INT4) as loop,
+        redirect_stderr(io.StringIO()) as output,
+    ):
         return loop.train(range(8)), loop.plugin.handler.state.chosen_formats, output.getvalue()
 
 
@@ -172,7 +178,10 @@ OPTIMIZERS = {
 
 
 def choose(folder, name, averaging="auto"):
-    with open_loop(averaging, OPTIMIZERS[name][0]) as loop, runs.record_warnings() as read_warnings:
+    with (
+        open_loop(averaging, OPTIMIZERS[name][0], sending_steps=ONLY_INT4) as loop,
+        runs.record_warnings() as read_warnings,
+    ):
         weight = loop.train(range(7))
         return loop.plugin.handler.state.chosen_formats, weight, read_warnings()
 
@@ -181,7 +190,7 @@ def lower_beta1(folder, averaging):
     """Return the formats and warnings of a run whose beta1 falls, and of one that resumes from there."""
     outcomes = []
     for resumes in (False, True):
-        with open_loop(averaging) as loop, runs.record_warnings() as read_warnings:
+        with open_loop(averaging, sending_steps=ONLY_INT4) as loop, runs.record_warnings() as read_warnings:
             loop.accelerator.load_state(folder) if resumes else loop.train(range(6))
             assert not read_warnings().count("proven")
             for step in range(6, 9):

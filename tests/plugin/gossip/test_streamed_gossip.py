@@ -1,6 +1,5 @@
 """Streamed gossip in a loop: its settings, the choice and retuning by ``auto``, and overflows."""
 
-from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
@@ -8,15 +7,15 @@ import torch
 from torch import nn
 
 from hf_decentral.errors import SettingsError
+from hf_decentral.features.auto import first_steps
+from hf_decentral.features.auto.first_steps import TRIAL_STEPS
 from hf_decentral.job.config.sources import default_to_all_reduce, default_to_auto_topology, resolve_settings
-from hf_decentral.job.planner.stream import count_model_payload_bytes, format_stream
+from hf_decentral.job.planner.stream import format_stream
 from hf_decentral.plugin.elastic import make_elastic_handler
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.plugin.sync_config import build_sync_config
-from hf_decentral.plugin.trial import TRIAL_STEPS
 from hf_decentral.script_patches.loop import UnmodifiedScriptPlugin
-from hf_decentral.sync.chooser import step_timer
-from hf_decentral.sync.gossip.bucket import BucketTransfer
+from tests.features.auto.links import measured_link
 from tests.plugin.loops import Run, accelerator, same
 from tests.plugin.report.loops import listen
 from tests.processes import run_cases
@@ -109,7 +108,10 @@ def _evaluate_slowly_after_each_step(rank):
     """On a modelled clock, a step takes 1 s and the weights 30 s, which evaluations would seem to hide."""
     elapsed = []
     for link, topology in ((8 * 4 * 41 * 40 / 30, "complete"), (FAST, "aer")):
-        with launched(link), patch.object(step_timer, "read_clock_after_device_sync", lambda _: sum(elapsed)):
+        with (
+            launched(link),
+            patch.object(first_steps, "read_clock_after_device_sync", lambda _: sum(elapsed)),
+        ):
             plugin = DecentralizedPlugin(hosts="1,1")
             plugin.settings = default_to_auto_topology(plugin.settings)
             pairs = _prepare(plugin)
@@ -121,52 +123,19 @@ def _evaluate_slowly_after_each_step(rank):
         assert plugin.topology == topology
 
 
-@forbid_exact_means()
-def _review(rank, change, steps=34):
-    """On a modelled clock, steps take 1 s and a period's messages 8 s, until the link changes."""
-    wait, arrived, elapsed = BucketTransfer.wait, set(), []
-    clock = SimpleNamespace(perf_counter=lambda: sum(elapsed))
-    payload = count_model_payload_bytes([(40, 40), (40,)])
-    period_seconds = {"slower": 32, "queue": 32, "faster": 0}.get(change, 8)
-    outages = iter([15] * (change == "outage"))
-    is_ahead = change == "straggler" and rank
-
-    def wait_for_link(transfer):
-        if transfer not in arrived:
-            arrived.add(transfer)
-            seconds = period_seconds * transfer._x.shape[-1] / payload
-            is_probe = transfer._bucket_index > 0
-            if change == "queue" and not is_probe:  # a collective has waited behind the fragment
-                seconds = 0
-            elapsed.append(next(outages, 0) + (seconds if is_probe else max(0.9 * is_ahead, seconds - 1)))
-        wait(transfer)
-
-    with (
-        launched(payload),
-        patch("hf_decentral.plugin.stream_choice.time", clock),
-        patch("hf_decentral.sync.transport.stopwatch.time", clock),
-    ):
+def _review(rank, factor, steps=70):
+    """The link carries the weights in 1,000 steps, until its time for them changes by a factor."""
+    with measured_link(1000) as link, forbid_exact_means():
         pairs = _prepare(plugin := DecentralizedPlugin("auto", hosts="1,1"))
-        for _ in range(TRIAL_STEPS):
-            elapsed.append(1)
+        for step in range(steps):
             _step(plugin, pairs)
-        before = plugin.handles[0].exchange.schedule
-        with patch.object(BucketTransfer, "wait", wait_for_link):
-            for _ in range(TRIAL_STEPS, steps):
-                elapsed.append(0.1 if is_ahead else 1)
-                with plugin.handler.traffic.stopwatch.time_block():
-                    elapsed.append(2 * (change == "queue"))
-                _step(plugin, pairs)
-    after = plugin.handles[0].exchange.schedule
-    if change == "slower":  # the report blames the link for the waits before the change
-        assert plugin.handles[0].exchange.late_seconds > 20
-    growth = after.period / before.period
-    assert {"slower": growth > 2, "queue": growth > 2, "faster": growth < 1}.get(change, after == before), (
-        before,
-        after,
-    )
-    assert plugin.gather(plugin.averaging) == [format_stream(after)] * 2
-    plugin.average_parameters()
+            if step == TRIAL_STEPS + 4:
+                before = plugin.handles[0].exchange.schedule
+                link.sending_steps *= factor
+        after = plugin.handles[0].exchange.schedule
+        assert after.period / before.period == pytest.approx(factor, rel=0.1), (before, after)
+        assert plugin.gather(plugin.averaging) == [format_stream(after)] * 2
+        plugin.average_parameters()
     assert _are_equal(plugin, pairs)
     _check_report(plugin, steps)
 
@@ -211,14 +180,11 @@ def test_loops_on_two_machines(tmp_path):
         "resume": (_resume_a_loop, str(tmp_path)),
         "two optimizers": (_train_two_models_of_an_unmodified_loop,),
         "evaluations": (_evaluate_slowly_after_each_step,),
-        "a slower link": (_review, "slower"),
-        "a new period at the last step": (_review, "slower", 32),
+        "a slower link": (_review, 4),
         "the first choice at the last step": (_end_at_the_first_choice, TRIAL_STEPS),
         "the first choice one step earlier": (_end_at_the_first_choice, TRIAL_STEPS + 1),
-        "a faster link": (_review, "faster"),
-        "collectives on a slower link": (_review, "queue"),
-        "an outage": (_review, "outage"),
-        "a straggler": (_review, "straggler"),
+        "a faster link": (_review, 1 / 4),
+        "the same link": (_review, 1),
         "an overflow": (_overflow_on_one_worker,),
     }
     assert run_cases(2, _call, cases).keys() == cases.keys()

@@ -15,7 +15,7 @@ from hf_decentral.plugin.report.run_report import FILE_NAME
 from hf_decentral.sync.chooser.ranking import Choice
 from hf_decentral.sync.handlers.state import Machines, RunState
 from hf_decentral.sync.transport.link_test import LinkBandwidth
-from tests.plugin.auto.links import measured_link
+from tests.features.auto.links import measured_link
 from tests.plugin.report.loops import Loop, ScriptedRun, listen
 from tests.processes import OUR_LAUNCHER, run
 from tests.trainer import runs
@@ -267,7 +267,7 @@ def _train_under_auto(rank, folder):
     for name in ("unwritable", "absent"):
         with measured_link(3):
             loop = Loop(ProjectConfiguration(project_dir=folder / name), method="auto")
-            loop.train(7)
+            loop.train(12)
         record(name, loop.figures())
     return said, metrics
 
@@ -276,7 +276,7 @@ class Stop(TrainerCallback):
     tolerates_gossip = True
 
     def on_step_end(self, args, state, control, **kwargs):
-        control.should_training_stop = state.global_step == 8
+        control.should_training_stop = state.global_step == 16
 
 
 @pytest.mark.processes
@@ -298,7 +298,7 @@ def test_a_run_prints_its_choice_and_its_saving_and_writes_the_rest_to_a_file(tm
         assert re.match(r"hf-decentral: Saved (about|at least) .* the stock job would take", end)
         assert metrics[name]["sync_speedup"] > 1
         details = Path(end.partition("Details: ")[2]).read_text()
-        assert "2 workers on 2 machines" in details and "\n  time      8 steps" in details
+        assert "2 workers on 2 machines" in details and "\n  time      16 steps" in details
     assert re.search(r"add about \d+ to your 1,000 steps .* is assumed", loss) and "in int4" not in details
 
     assert "plain DDP would take" in said["unwritable"][-1] and "not be written" in said["unwritable"][-1]

@@ -6,7 +6,7 @@ from unittest.mock import patch
 import pytest
 import torch
 
-from hf_decentral.sync.allreduce.choice import RunConditions
+from hf_decentral.sync.allreduce.low_bit_rule import RunConditions
 from hf_decentral.sync.allreduce.mean import HostMean
 from hf_decentral.sync.allreduce.reduction import QuantizedReducer
 from hf_decentral.sync.transport.collectives import WorkerPosition

@@ -9,10 +9,10 @@ import pytest
 import torch
 from transformers import GPT2Config, GPT2LMHeadModel, MixtralConfig, MixtralForSequenceClassification
 
+from benchmarks.format_work import echo_collectives
 from benchmarks.simulated_all_reduce import SimulatedAllReduce
 from hf_decentral.sync.allreduce.buckets import suggest_bucket_mb
 from hf_decentral.sync.allreduce.reduction import QuantizedReducer
-from hf_decentral.sync.allreduce.step_model import _echo_collectives
 from hf_decentral.sync.codecs.gradients.adapters import find_adapter_matrices, find_adapter_rank
 from hf_decentral.sync.codecs.gradients.formats import build_format
 from hf_decentral.sync.codecs.gradients.narrow_format import NarrowFormat
@@ -300,7 +300,7 @@ def test_the_residuals_of_a_gpus_equal_chunks_load_into_shrinking_ones(position,
     released = QuantizedReducer(shapes, build_format("subbit"), position, CPU)  # as 0.2.0 has split them
     gradients = {name: noise(k, size) for k, (name, size) in enumerate(released.sizes.items())}
     for chunk in released.chunks:
-        _echo_collectives(released.iter_all_reduce_collectives(chunk, gradients), position)
+        echo_collectives(released.iter_all_reduce_collectives(chunk, gradients), position)
     monkeypatch.setattr("hf_decentral.sync.codecs.gradients.tiles.choose_chunk_size", lambda *_: 1 << 18)
     monkeypatch.setattr("hf_decentral.sync.codecs.gradients.tiles._ADAPTER_CHUNK", 1 << 15)
     resumed = QuantizedReducer(shapes, build_format("subbit"), position, CPU)
@@ -341,9 +341,9 @@ def test_a_gpu_launches_no_more_kernels_for_more_matrices_and_never_waits(rank, 
         gradients = {name: torch.empty(n, dtype=dtype, device="meta") for name, n in reducer.sizes.items()}
         with Kernels() as seen:
             for chunk in reducer.list_residual_chunks():
-                _echo_collectives(reducer.iter_residual_collectives(chunk), position)
+                echo_collectives(reducer.iter_residual_collectives(chunk), position)
             for chunk in reducer.chunks:
-                _echo_collectives(reducer.iter_all_reduce_collectives(chunk, gradients), position)
+                echo_collectives(reducer.iter_all_reduce_collectives(chunk, gradients), position)
         return seen.total
 
     for module in "allreduce.adapter_residuals", "codecs.gradients.tiles":
@@ -359,9 +359,9 @@ def test_chunks_that_send_their_residuals_together_get_the_same_means(position, 
         for step in range(2):
             gradients = {name: noise(k + step, size) for k, (name, size) in enumerate(reducer.sizes.items())}
             for chunk in reducer.list_residual_chunks():
-                _echo_collectives(reducer.iter_residual_collectives(chunk), position)
+                echo_collectives(reducer.iter_residual_collectives(chunk), position)
             for chunk in reducer.chunks:
-                _echo_collectives(reducer.iter_all_reduce_collectives(chunk, gradients), position)
+                echo_collectives(reducer.iter_all_reduce_collectives(chunk, gradients), position)
         return gradients, reducer.copy_residuals()
 
     shapes = adapter_shapes(16, [(128, 128)], layers=24)

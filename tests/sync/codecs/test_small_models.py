@@ -3,10 +3,10 @@
 import pytest
 import torch
 
+from benchmarks.format_work import echo_collectives
 from benchmarks.simulated_all_reduce import simulate_collectives
 from hf_decentral.sync.allreduce.reduction import QuantizedReducer
 from hf_decentral.sync.allreduce.small_models import ChunkOptions, join_small_chunks
-from hf_decentral.sync.allreduce.step_model import _echo_collectives
 from hf_decentral.sync.codecs.gradients.formats import build_format
 from hf_decentral.sync.transport.collectives import WorkerPosition
 from tests.virtual_gpu.kernel_counter import Kernels
@@ -105,9 +105,9 @@ def test_288_small_tensors_take_a_gpu_under_300_kernels(name):
     gradients = {key: torch.empty(size, device="meta") for key, size in reducer.sizes.items()}
     with Kernels() as seen:
         for chunk in reducer.list_residual_chunks():
-            _echo_collectives(reducer.iter_residual_collectives(chunk), position)
+            echo_collectives(reducer.iter_residual_collectives(chunk), position)
         for chunk in reducer.chunks:
-            _echo_collectives(reducer.iter_all_reduce_collectives(chunk, gradients), position)
+            echo_collectives(reducer.iter_all_reduce_collectives(chunk, gradients), position)
         reducer.finish_step(reducer.checksum)
     assert 100 < seen.total < 300
 

@@ -1,21 +1,18 @@
 """``auto`` takes bf16 on a link that carries half of the weights in a step, and such a run resumes."""
 
-from unittest.mock import patch
-
 import pytest
 import torch
 
-from hf_decentral.plugin.trial import TRIAL_STEPS
-from hf_decentral.sync.chooser.step_timer import StepTimer, TimedStep
+from hf_decentral.features.auto.first_steps import TRIAL_STEPS
+from tests.features.auto.links import STEP_SECONDS, long_steps
 from tests.processes import run
 from tests.streamed import launched
 from tests.trainer.runs import shallow_trainer, weights
 
-STEP_SECONDS = 10.0  # so long that the measured codecs change nothing
 RUN = {"optim": "accumadam", "max_steps": TRIAL_STEPS + 5, "topology": None}
 
 
-@patch.object(StepTimer, "estimate_average_step", lambda *_: TimedStep(STEP_SECONDS, {}))
+@long_steps()
 def train_and_resume(rank, folder, gpus):
     link = 18 * weights(shallow_trainer(folder).model).numel() / STEP_SECONDS
     saved, how = f"{folder}/checkpoint-{TRIAL_STEPS + 3}", RUN | {"hosts": f"{gpus},{gpus}"}

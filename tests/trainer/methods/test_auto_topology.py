@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -11,31 +12,27 @@ import pytest
 import torch
 from torch import Tensor
 
-from hf_decentral.job.planner.planning import Recommendation
-from hf_decentral.plugin import auto
-from hf_decentral.plugin.trial import TRIAL_STEPS
+from hf_decentral.features.auto.first_steps import TRIAL_STEPS
 from hf_decentral.trainer import DecentralizedTrainingArguments
+from tests.features.auto.links import long_steps, only_gossip
 from tests.processes import run, run_cases
 from tests.trainer.runs import Replicas, settings, shallow_trainer, weights
 
 pytestmark = pytest.mark.processes
 
-STEPS = TRIAL_STEPS + 5
+CHOSEN_AT = TRIAL_STEPS + 3  # two steps warm a method up, and one is timed
+STEPS = TRIAL_STEPS + 7
 
 
 def _seen(rank: int, folder: str, resume: Any, choice: str) -> dict[str, Any]:
-    replicas, real = Replicas(), auto.recommend_strategy
-    if choice:
-        auto.recommend_strategy = lambda measured, **among: Recommendation(
-            choice, "int4", "as the test wants it", 1.5
-        )
+    replicas = Replicas()
     result = shallow_trainer(
         folder, callbacks=[replicas], topology="auto", optim="accumadam", max_steps=STEPS, dropout=0.1,
         save_strategy="no" if resume else "steps", save_steps=4, logging_steps=1, eval_strategy="steps",
         eval_steps=5,
     )  # fmt: skip
-    result.train(resume_from_checkpoint=resume)
-    auto.recommend_strategy = real
+    with long_steps(), only_gossip(choice, "int4") if choice else nullcontext():
+        result.train(resume_from_checkpoint=resume)
     messages = [(line["step"], line["topology"]) for line in result.state.log_history if "topology" in line]
     return {
         "seen": [*replicas.seen, weights(result.model)],
@@ -52,9 +49,9 @@ def _same(whole: dict[str, Any], again: dict[str, Any], at: int) -> bool:
 def test_it_chooses_tells_and_resumes_bit_for_bit(tmp_path: Path) -> None:
     whole = run(2, _seen, str(tmp_path / "whole"), None, "ring")
     for r in whole:
-        assert r["topology"] == "ring" and r["told"] == [(TRIAL_STEPS, "ring")]
+        assert r["topology"] == "ring" and r["told"] == [(CHOSEN_AT, "ring")]
     cases = {}
-    for at, choice in ((4, "ring"), (TRIAL_STEPS + 1, "complete")):  # the other choice is asked for no more
+    for at, choice in ((4, "ring"), (CHOSEN_AT + 2, "complete")):  # the other choice is asked for no more
         folder = tmp_path / "whole" / f"checkpoint-{at}"
         manifest = json.loads((folder / "decentral.json").read_text())
         assert (manifest["topology"], manifest["averaging"]) == (
@@ -67,10 +64,10 @@ def test_it_chooses_tells_and_resumes_bit_for_bit(tmp_path: Path) -> None:
             assert after["topology"] == "ring" and _same(before, after, at), at
 
 
-def test_what_was_really_measured_is_chosen_from(tmp_path: Path) -> None:
+def test_workers_agree_among_the_real_candidates(tmp_path: Path) -> None:
     first, second = run(2, _seen, str(tmp_path), None, "")
     assert first["topology"] == second["topology"] != "auto"
-    assert first["told"] == [(TRIAL_STEPS, first["topology"])]
+    assert first["told"] == [(CHOSEN_AT, first["topology"])]
 
 
 def test_the_flag_and_its_file(tmp_path: Path) -> None:

@@ -12,9 +12,9 @@ from safetensors.torch import load_file
 from transformers import TrainerCallback
 
 from hf_decentral.errors import CheckpointError
+from hf_decentral.features.auto.first_steps import TRIAL_STEPS
 from hf_decentral.job.checkpoint.convert.export import export_checkpoint
 from hf_decentral.job.checkpoint.preemption import Preempted
-from hf_decentral.plugin.trial import TRIAL_STEPS
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
 from tests.cells import mark_exhaustive, select_cases
 from tests.processes import run

@@ -7,7 +7,7 @@ import torch
 
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.trainer.trainers import DecentralizedTrainerMixin
-from tests.plugin.auto.links import measured_link
+from tests.features.auto.links import measured_link
 from tests.processes import run
 from tests.trainer import runs
 from tests.trainer.trl_trainers import make_trainer

@@ -15,11 +15,11 @@ from safetensors.torch import load_file
 from transformers import TrainerCallback
 
 from hf_decentral.errors import CheckpointError, SettingsError
+from hf_decentral.features.auto.first_steps import TRIAL_STEPS
 from hf_decentral.job.checkpoint.commit import write_manifest
 from hf_decentral.job.checkpoint.convert.export import export_checkpoint
 from hf_decentral.job.checkpoint.folder import MANIFEST, read_manifest
 from hf_decentral.job.checkpoint.preemption import Preempted
-from hf_decentral.plugin.trial import TRIAL_STEPS
 from hf_decentral.sync.gossip.ddp_node.peer_memory import PeerMemory
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
 from tests.fixtures.write_runs import run_script

@@ -65,6 +65,7 @@ class BucketAverager:
         self._hooks = model._comm_hooks
         self.group = model.process_group
         self._layout = BucketLayout.from_ddp(model)
+        self._stock_limits = self._layout.limits
         self._usage = UsageExchange(model.process_group, run.gather, run.timeout)
         self._nested: Counter[int] = Counter()
         self._in_flight: list[torch.futures.Future[Any]] = []
@@ -151,11 +152,12 @@ class BucketAverager:
         self._step += not self.is_applied
         self.is_applied = True
 
-    def limit_buckets(self, nbytes: int) -> None:
-        """Give the buckets another size, between two passes. All workers must do so alike."""
-        if self._layout.limits == [nbytes]:
+    def limit_buckets(self, nbytes: int | None) -> None:
+        """Give the buckets another size, or with None DDP's, between two passes and alike on all workers."""
+        limits = [nbytes] if nbytes else self._stock_limits
+        if self._layout.limits == limits:
             return
-        self._layout = self._layout._replace(limits=[nbytes])
+        self._layout = self._layout._replace(limits=limits)
         if self._needs_order or not self._layout.follows_arrivals:
             self._build_buckets()
         else:

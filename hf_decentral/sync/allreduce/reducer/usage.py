@@ -37,8 +37,8 @@ class UsageExchange:
     ) -> None:
         self._gather = gather
         self._timeout = timeout
-        gloo = find_gloo_backend(group) or _open_gloo_beside(group)
-        self._channel = Channel(Link(gloo, gloo.options._timeout), next(_first_tags)) if gloo else None
+        link = open_cpu_link(group)
+        self._channel = Channel(link, next(_first_tags)) if link else None
 
     def start(
         self, step: int, flags: Sequence[bool], timeout: timedelta | None = None
@@ -72,6 +72,12 @@ def read_timeout(group: dist.ProcessGroup) -> timedelta | None:
     """Return how long a group's collectives wait, if its backend says so."""
     backend = find_gloo_backend(group) or group._get_backend(group._device_types[0])
     return getattr(getattr(backend, "options", None), "_timeout", None)
+
+
+def open_cpu_link(group: dist.ProcessGroup) -> Link | None:
+    """Return a link for CPU tensors among a group's ranks; None if gloo cannot connect them. Collective."""
+    gloo = find_gloo_backend(group) or _open_gloo_beside(group)
+    return Link(gloo, gloo.options._timeout) if gloo else None
 
 
 def _open_gloo_beside(group: dist.ProcessGroup) -> Any:

@@ -35,6 +35,8 @@ from hf_decentral.sync.allreduce.reducer.owners import (
 )
 from hf_decentral.sync.allreduce.reducer.synchronizer import GradientSynchronizer
 from hf_decentral.sync.replicas.ddp import average_bucket
+from hf_decentral.sync.replicas.initial_weights import replace_ddp_broadcast
+from hf_decentral.sync.replicas.managed_ddp import mark_ddp_as_managed
 from hf_decentral.sync.replicas.torch_hooks import absorb_torch_hook
 from hf_decentral.sync.transport.interception import leave_collectives_to_torch
 from hf_decentral.utils.wrappers import unwrap_compiled
@@ -84,6 +86,21 @@ def mark_as_gossiping(model: DistributedDataParallel) -> None:
     """Make a wrapper's forward passes, copies and pickles independent of the other workers."""
     vars(model).update({_GOSSIPS: True}, broadcast_buffers=False)
     model.register_load_state_dict_pre_hook(add_ddp_prefix)  # type: ignore[no-untyped-call]
+
+
+def rebuild_wrapper(wrapper: DistributedDataParallel, options: Mapping[str, Any]) -> None:
+    """Make a gossiping wrapper a new DDP wrapper of its model. The script keeps its object. Collective."""
+    remove_owner(wrapper)
+    if has_reducer(wrapper):
+        wrapper.reducer._remove_autograd_hooks()
+    module = wrapper.module
+    before = dict(vars(wrapper))
+    vars(wrapper).clear()
+    vars(object)["__class__"].__set__(wrapper, DistributedDataParallel)  # a TransparentWrapper hides its own
+    devices = {name: before[name] for name in ("device_ids", "output_device")}
+    with mark_ddp_as_managed(), replace_ddp_broadcast():
+        DistributedDataParallel.__init__(wrapper, module, **{**devices, **options})
+    vars(wrapper).update({name: before[name] for name in before.keys() & _NOT_FORWARDED})
 
 
 def _make_dummy_parameters(model: DistributedDataParallel) -> list[Tensor]:

@@ -156,7 +156,9 @@ class LookAheadOffsets:
         config = self.handler.config
         formats = look_ahead.list_formats(self.handler)
         looks_ahead = any(resolve_look_ahead_setting(name, config.look_ahead) for name in formats)
-        if not looks_ahead and AUTO_FORMAT not in formats:
+        choice = self.handler.state.choice
+        is_trying = config.averaging == AUTO_FORMAT and not (choice and choice.is_final)
+        if not looks_ahead and not is_trying:
             self._is_idle = True
             self._unwatch_passes()
             return

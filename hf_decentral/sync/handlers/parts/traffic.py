@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext
 from typing import TYPE_CHECKING, Protocol
 
 from hf_decentral.sync.handlers.config import SyncConfig
@@ -45,8 +45,8 @@ class Traffic:
     def continue_from(self, earlier: Traffic) -> None:
         """Count on from the totals of the method that the run has left."""
         self.stopwatch = earlier.stopwatch
-        self._total_sent = _RunningTotal("sent_bytes", earlier.sent_bytes)
-        self._total_waited = _RunningTotal("waited_seconds", earlier.waited_seconds)
+        self._total_sent.add(earlier.sent_bytes - self.sent_bytes)
+        self._total_waited.add(earlier.waited_seconds - self.waited_seconds)
 
     @property
     def sent_bytes(self) -> float:
@@ -101,11 +101,6 @@ class Traffic:
         # Collectives inside the block were also added to script_collectives, and must not count twice.
         script_collectives.seconds = script_seconds
 
-    def time_backward(self, sync_gradients: bool) -> AbstractContextManager[None]:
-        """Return a context that times a backward pass. Gossip may overlap any pass of a step."""
-        communicates = sync_gradients or self.handler.replicas_differ
-        return self.handler.tally.time_part("backward" if communicates else "local backward")
-
     def store_sent_bytes_and_waited_seconds(self) -> None:
         """Keep what the current optimizers and reducers have counted, before they are dropped."""
         self._total_sent.add_counts_to_stored_total(self._list_objects_that_count_traffic())
@@ -119,10 +114,14 @@ class Traffic:
 class _RunningTotal:
     """The sum of one attribute, such as ``sent_bytes``, over a changing set of senders."""
 
-    def __init__(self, attribute: str, start: float = 0.0) -> None:
+    def __init__(self, attribute: str) -> None:
         self._attribute = attribute
-        self._stored_total = start
+        self._stored_total = 0.0
         self._stored_by_sender: weakref.WeakKeyDictionary[object, float] = weakref.WeakKeyDictionary()
+
+    def add(self, amount: float) -> None:
+        """Add an amount that none of the senders has counted."""
+        self._stored_total += amount
 
     def get_total(self, senders: Sequence[object]) -> float:
         """Return the total of these senders and of all removed ones."""

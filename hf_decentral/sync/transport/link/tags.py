@@ -16,6 +16,7 @@ _ALL_TAGS = 1 << 31  # torch's tags are signed 32-bit integers
 # Only on groups that this package creates, since a script's own tags are small too.
 NUMBERED_CHANNELS = range(16 * CHANNEL_TAGS)
 # Also on a script's groups.
+LOOKOUT = range(0x5865_0000, 0x5866_0000)  # one for each model that auto watches
 USED_PARAMETERS = range(0x5866_0000, 0x6860_0000)  # for 4,090 models
 FRAMES = range(0x6860_0000, 0x6866_0000)
 DDP_BUFFERS = range(0x6866_0000, 0x7000_0000)  # for 1,946 models

@@ -189,7 +189,9 @@ class LastStepRescuer:
 
     def _end_update(self) -> None:
         trainer = self._trainer
-        if obstacle := _find_gossip_obstacle(trainer.plugin):  # the choice of the topology auto
+        choice = trainer.plugin.handler.state.choice
+        obstacle = _find_gossip_obstacle(trainer.plugin)
+        if obstacle and (choice is None or choice.is_final):  # the topology auto may yet take the stream
             self._stop_watching(obstacle)
             self._is_updating = False
             return

@@ -79,7 +79,7 @@ def check_disk_space(trainer: PluginTrainer, disks: int, is_writer: bool, is_spr
 
     gathered = plugin.handler.gather((shortage, too_large))
     if may_choose:
-        from hf_decentral.sync.allreduce.choice import LACK_OF_DISK  # only such a run needs the module
+        from hf_decentral.sync.allreduce.low_bit_rule import LACK_OF_DISK  # only such a run needs it
 
         state.has_disk_for_residuals = not any(_QUANTIZED in names for _, names in gathered)
         if any(_STREAM in names for _, names in gathered):

@@ -1,6 +1,5 @@
 """On a clock that only passes advance, the reported speeds ignore the lengths."""
 
-import time
 from functools import partial
 from types import SimpleNamespace
 
@@ -10,8 +9,6 @@ import torch
 from hf_decentral.job.balance import reader
 from hf_decentral.plugin.report.final_report import format_report
 from hf_decentral.plugin.report.summary import RunSummary, compute_run_metrics
-from hf_decentral.sync.chooser.step_timer import StepTimer, TimedStep
-from hf_decentral.sync.handlers.state import Shares
 from hf_decentral.sync.handlers.tally import TokenTotals, TrainingTotals
 from tests import processes
 from tests.job.balance.cases import Clock
@@ -78,12 +75,3 @@ def test_the_report_gives_the_padding_that_was_saved():
         run = RunSummary("worker", [[TrainingTotals(11, 10.0)]], {}, {}, saved_padding=tokens.saved_share)
         text = format_report(run, compute_run_metrics(run))
         assert words in text and ("padding" in text) == bool(words)
-
-
-def test_auto_predicts_an_average_step_and_not_the_shortest():
-    shares, timer = Shares(), StepTimer(time.monotonic)
-    for count, pause in (100, 0), (500, 60), (300, 0):
-        shares.pass_tokens.append([count])
-        timer.steps.append(TimedStep(count / 100 + pause, {}))
-    assert timer.estimate_average_step(shares.list_relative_costs()).seconds == pytest.approx(3)
-    assert timer.estimate_average_step(()).seconds == 1

@@ -2,7 +2,6 @@
 
 import math
 import shutil
-import time
 import weakref
 from functools import wraps
 from pathlib import Path
@@ -18,14 +17,13 @@ from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments
 from hf_decentral.errors import CheckpointError
 from hf_decentral.plugin.report.auto_lines import describe_choice
 from hf_decentral.script_patches.loop import UnmodifiedScriptPlugin
-from hf_decentral.sync.chooser.step_timer import StepTimer, TimedStep
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.transport.script_totals import script_collectives
 from hf_decentral.trainer.checkpoints.write.disk_space import estimate_checkpoint_bytes
 from hf_decentral.trainer.own_code import find_unknown_code
+from tests.features.auto.links import measured_link
 from tests.fixtures import write_auto_loop
 from tests.plugin import loops
-from tests.plugin.auto.links import STEP_SECONDS, measured_link
 from tests.processes import run
 from tests.trainer import runs
 
@@ -137,8 +135,8 @@ def train_loop(rank, folder):
 def test_a_loop_keeps_equal_workers_and_is_told_of_gossip(tmp_path):
     (line, *first), (_, *second) = run(2, train_loop, str(tmp_path))
     torch.testing.assert_close(first, second, rtol=0, atol=0)
-    assert line.startswith("hf-decentral: `decentral_method: gossip` could reach the same loss about ")
-    assert line.endswith("since the script's own training loop may rely on equal weights on all machines.")
+    assert line.count("compare") == 1 and "as soon" not in line
+    assert "the script's own training loop may rely on equal weights on all machines" in line
 
 
 def save_alone(rank, folder):
@@ -205,34 +203,19 @@ def test_a_trainer_with_unknown_code_keeps_equal_workers(tmp_path):
     run(2, train_with_own_code, str(tmp_path))
 
 
-def test_the_timer_tells_the_scripts_collectives_from_other_waits(monkeypatch):
-    monkeypatch.setattr(script_collectives, "seconds", 0.0)
-    timer = StepTimer(float, time.monotonic)
-    for _ in range(2):
-        timer.record_optimizer_step()
-        script_collectives.seconds += 0.25
-        timer.record_gradients({"weight": torch.zeros(4)})
-        timer.finish_step(torch.device("cpu"))
-    assert timer.steps[0].scaled(2).script_waits == 0.5
-
-
 def choose_beside_collectives(rank, folder):
-    def choose(waits, script_waits):
-        step = TimedStep(STEP_SECONDS + waits, {}, waits, script_waits)
-        with measured_link(SLOW), patch.object(StepTimer, "estimate_average_step", lambda *_: step):
-            return train(folder, max_steps=6).plugin.handler.state.choice
-
-    waits = 3 * STEP_SECONDS
-    free, charged = choose(waits, 0), choose(waits, waits)
-    assert is_stream(free.averaging) and charged.averaging == free.averaging
-    assert charged.step_seconds == pytest.approx(free.step_seconds + waits, rel=0.01)
-    waits = SLOW * STEP_SECONDS  # as large as the model
-    choice = choose(waits, waits)
-    assert not is_stream(choice.averaging) and not choice.gossip_doubt and choice.step_seconds > waits
+    """Every method keeps the script's own collectives, so they count as computing."""
+    accelerator = loops.accelerator()
+    plugin = UnmodifiedScriptPlugin(method="auto", hosts="1,1").attach(accelerator)
+    accelerator.prepare(nn.Linear(64, 64))
+    mean = plugin.handler.quantized_all_reduces[0]._mean
+    before = mean.read_waited_seconds()
+    script_collectives.seconds += 100
+    assert mean.read_waited_seconds() == before
 
 
 @pytest.mark.processes
-def test_every_candidate_is_charged_for_the_scripts_collectives(tmp_path):
+def test_the_scripts_collectives_are_no_wait_that_a_format_could_save(tmp_path):
     run(2, choose_beside_collectives, str(tmp_path))
 
 

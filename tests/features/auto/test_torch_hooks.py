@@ -15,8 +15,8 @@ from hf_decentral.sync.codecs.gradients.formats import is_quantized
 from hf_decentral.sync.handlers import all_reduce
 from hf_decentral.sync.replicas.torch_hooks import find_torch_hook
 from hf_decentral.utils.launched import LaunchInfo
+from tests.features.auto.links import STEP_SECONDS, measured_link
 from tests.plugin import loops
-from tests.plugin.auto.links import STEP_SECONDS, measured_link
 from tests.processes import run
 from tests.trainer import runs
 
@@ -63,8 +63,10 @@ def keep_or_replace(rank):
         ours, state = train(rank, "fp16", method="auto")
     assert is_quantized(state.choice.averaging) and not torch.equal(ours, train(rank, "fp16")[0])
     assert "in place of the script's fp16 hook" in describe_choice(state.choice, state)[0]
-    saved_by_hook = plain.choice.stock_seconds - state.choice.stock_seconds
-    assert saved_by_hook == pytest.approx(5 * STEP_SECONDS, rel=0.01)
+    # The hook's steps were timed. Without one, the bytes are a bound.
+    assert state.choice.is_stock_timed and not plain.choice.is_stock_timed
+    assert state.choice.stock_seconds == pytest.approx(6 * STEP_SECONDS, rel=0.01)
+    assert plain.choice.stock_seconds == pytest.approx(10 * STEP_SECONDS, rel=0.01)
 
     several_connections = patch.object(all_reduce, "read_launch_info", lambda: LaunchInfo(connections=4))
     with measured_link(10), several_connections:

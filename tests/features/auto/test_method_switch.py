@@ -12,8 +12,8 @@ from transformers import Trainer, TrainingArguments
 from hf_decentral import DecentralizedPlugin, DecentralizedTrainer, DecentralizedTrainingArguments
 from hf_decentral.job.checkpoint.folder import read_manifest
 from hf_decentral.sync.gossip.averaging import is_stream
+from tests.features.auto.links import measured_link, streaming_loops
 from tests.plugin import loops
-from tests.plugin.auto.links import measured_link, streaming_loops
 from tests.processes import run
 from tests.trainer import runs
 
@@ -223,25 +223,25 @@ def test_a_late_switch_fits_adams_second_moment_to_the_noise_of_one_machine():
 
 
 def resume_with_other_conditions(rank, folder):
-    def train(sending_steps, name, checkpoint=None, steps=12, **how):
+    def train(sending_steps, name, checkpoint=None, steps=16, **how):
         with measured_link(sending_steps):
-            saves = {"save_strategy": "steps", "save_steps": 6} if checkpoint is None else {}
+            saves = {"save_strategy": "steps", "save_steps": 10} if checkpoint is None else {}
             trainer = make_trainer(f"{folder}/{name}", steps=steps, how=how or {"method": "auto"}, **saves)
-            trainer.train(resume_from_checkpoint=checkpoint and f"{folder}/{checkpoint}/checkpoint-6")
+            trainer.train(resume_from_checkpoint=checkpoint and f"{folder}/{checkpoint}/checkpoint-10")
         return trainer.plugin
 
-    assert name_method(train(0.25, "own", steps=6)) == "int8"
-    assert name_method(train(0.4, "similar", "own", steps=7)) == "int8"  # by itself it would take int4
-    assert name_method(train(0.4, "fresh", steps=5)) == "int4"
+    assert name_method(train(0.25, "own", steps=10)) == "int8"
+    assert name_method(train(0.48, "similar", "own", steps=11)) == "int8"  # by itself it would take int4
+    assert name_method(train(0.48, "fresh", steps=10)) == "int4"
     assert name_method(train(0.01, "faster", "own")) == "plain"
     assert is_stream(name_method(train(SLOW, "slower", "own")))
 
-    train(0.25, "named", steps=6, topology="allreduce", averaging="int4")
-    assert name_method(train(0.25, "after named", "named")) == "int8"
-    train(SLOW, "aer", steps=6, topology="aer", optim="accumadam")
-    assert is_stream(train(SLOW, "after aer", "aer", steps=18, method="gossip").averaging)
+    train(0.25, "named", steps=10, topology="allreduce", averaging="int4")
+    assert name_method(train(0.25, "after named", "named", steps=20)) == "int8"
+    train(SLOW, "aer", steps=10, topology="aer", optim="accumadam")
+    assert is_stream(train(SLOW, "after aer", "aer", steps=22, method="gossip").averaging)
 
 
 def test_a_resume_chooses_again_for_another_link_or_after_a_named_method(tmp_path):
     run(2, resume_with_other_conditions, str(tmp_path))
-    assert read_manifest(tmp_path / "named/checkpoint-6")["chosen_for"] is None
+    assert read_manifest(tmp_path / "named/checkpoint-10")["chosen_for"] is None

@@ -1,24 +1,24 @@
-"""On seeded jobs, the plan, the run and its report agree, and the choice has no cliff."""
+"""On seeded jobs, the plan and a run have the same step ratios, and the plan has no cliff."""
 
 import random
 from dataclasses import replace
-from weakref import WeakSet
 
 import pytest
 import torch
-from transformers import GPT2Config, GPT2LMHeadModel
 
 from hf_decentral import AccumAdam
+from hf_decentral.features.auto.gossip import GossipJob
+from hf_decentral.features.auto.rule import Candidate
+from hf_decentral.features.auto.topology import TopologyChooser
 from hf_decentral.job.config.sources import resolve_settings
 from hf_decentral.job.planner.codec_costs import guess_transformer_shapes
 from hf_decentral.job.planner.plan_settings import PlanSettings
 from hf_decentral.job.planner.planning import choose_automatic, choose_gossip, plan, recommend_gossip
-from hf_decentral.plugin.auto import TopologyChooser
-from hf_decentral.plugin.report.auto_advice import AutoOffer
 from hf_decentral.plugin.report.format_bits import FormatBits
-from hf_decentral.plugin.running_job import add_step_time, read_job
-from hf_decentral.plugin.stream_choice import AutoTopologyChoice
+from hf_decentral.plugin.sync_config import build_sync_config
+from hf_decentral.sync.chooser.ranking import Choice
 from hf_decentral.sync.gossip import averaged, decentralize
+from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.handlers.state import Machines, RunState
 from hf_decentral.sync.transport import InMemoryTransport, pinned
 from hf_decentral.sync.transport.link_test import LinkBandwidth
@@ -29,7 +29,7 @@ NUMEL = sum(p.numel() for p in PARAMS)
 
 
 def describe_twice(machines, bits, seconds=1.0, steps=0, round_trip=0.001, gpus=1):
-    """Return a job as flags describe it, and as a run reads it from its state."""
+    """Return a job as flags describe it, and the same with each node as one worker."""
     link = round(bits * NUMEL / seconds)
     flags = PlanSettings(
         params=f"{NUMEL / 1e6}M",
@@ -40,16 +40,7 @@ def describe_twice(machines, bits, seconds=1.0, steps=0, round_trip=0.001, gpus=
         step_seconds=seconds,
     )
     planned, _ = flags.load_cluster_profile()
-    node = planned.merge_nodes()
-    state = RunState(
-        Machines([("", "")] * planned.workers, planned.hosts),
-        link=LinkBandwidth(link, False),
-        round_trip=round_trip,
-        optimizer_types=[AccumAdam],
-        planned_steps=steps,
-    )
-    running = read_job(state, [torch.optim.SGD(PARAMS)], range(machines))
-    return planned, add_step_time(running, get_step_seconds(node))
+    return planned, replace(planned, steps=steps).merge_nodes()
 
 
 def get_step_seconds(job):
@@ -76,24 +67,21 @@ def get_recommended_seconds(planned):
 
 @pytest.mark.ci_cells("0", "1", "6")
 @pytest.mark.parametrize("seed", range(10))
-def test_plan_run_and_report_agree(seed):
-    flags, running = draw_job(seed)
-    planned, chosen = plan(flags, steps=running.steps or None), recommend_gossip(running)
-    [row] = [row for row in planned.rows if row.topology == "auto"]
-    ratio = row.steps_to_same_loss
-    assert chosen.codec == row.codec and f"Expect about {ratio:.2f} times" in chosen.why
-    assert running.estimate_step_ratio(chosen.topology, chosen.codec) == ratio  # as the report asks
-    seconds_to_loss = 2 * choose_automatic(running).loss_adjusted_step_seconds
-    assert "about 2.0 times as soon" in AutoOffer(running).describe_gain(
-        get_step_seconds(running), seconds_to_loss
+def test_plan_and_run_agree(seed):
+    flags, nodes = draw_job(seed)
+    planned = plan(flags, steps=nodes.steps or None)
+    state = RunState(Machines([("", "")] * flags.workers, flags.hosts), planned_steps=nodes.steps)
+    state.optimizer_types = [AccumAdam]
+    running = GossipJob(
+        state, [torch.optim.SGD(PARAMS)], range(flags.machines), lambda own: [own] * flags.workers
     )
+    [row] = [row for row in planned.rows if row.topology == "auto"]
+    assert recommend_gossip(nodes)[1] == row.codec
+    assert running.describe(*recommend_gossip(nodes)).step_ratio == row.steps_to_same_loss
     bits = FormatBits({str(k): shape for k, shape in enumerate(SHAPES)}, flags.workers, flags.machines)
     for row in planned.rows:
         assert row.topology != "allreduce" or bits.get_step_ratio(row.codec) == row.steps_to_same_loss
-    if flags.workers == flags.machines:  # a run describes a node of several GPUs as one worker
-        work = replace(running.work, forward_share=flags.work.forward_share)  # a run assumes no overlap
-        assert planned.recommendation.codec == choose_automatic(replace(running, work=work)).codec
-    slower = plan(flags.stretched(link=1 / 0.95), steps=running.steps or None)
+    slower = plan(flags.stretched(link=1 / 0.95), steps=nodes.steps or None)
     assert get_recommended_seconds(slower) < 1.15 * get_recommended_seconds(planned)
 
 
@@ -116,35 +104,16 @@ def test_weights_that_arrive_a_little_late_are_sent_in_bf16_and_not_streamed():
     assert choose_gossip(job).codec == "bf16"
 
 
-def test_offloaded_weights_are_averaged_at_the_speed_of_the_host(monkeypatch):
-    monkeypatch.setattr("torch.get_num_threads", lambda: 1)
-    _, on_gpu = describe_twice(2, bits=100)
-    on_host = add_step_time(replace(on_gpu, is_offloaded=True), 1.0)
-    assert on_host.work.combine_seconds == pytest.approx(60 * on_gpu.work.combine_seconds)
-    assert get_step_seconds(on_host) == pytest.approx(1.0, rel=1e-4)
-
-
 def test_gossip_that_does_not_fit_gives_way_to_the_stream():
     _, job = describe_twice(2, bits=100, gpus=2)
     assert choose_gossip(replace(job, spare_bytes=4 * NUMEL)).codec == "plain"
-    chosen = recommend_gossip(replace(job, spare_bytes=3 * NUMEL))
-    assert chosen.codec.startswith("stream(") and "would not fit in memory" in chosen.why
+    assert choose_gossip(replace(job, spare_bytes=3 * NUMEL)).is_streamed
 
 
 def test_auto_takes_split_only_where_it_fits():
     _, job = describe_twice(4, bits=4)
     assert choose_automatic(job).codec == "split"
     assert choose_automatic(replace(job, spare_bytes=NUMEL)).codec != "split"
-
-
-def test_a_run_advises_fewer_than_4_bits_only_for_a_job_that_auto_would_send_so():
-    _, job = describe_twice(4, bits=4)
-    language_model = GPT2LMHeadModel(GPT2Config(n_layer=1, n_embd=8, n_head=1, vocab_size=8))
-    for model, is_measured in ((language_model, True), (torch.nn.Linear(8, 8), False)):
-        state = RunState(Machines(hosts=(0, 1)), trained_models=WeakSet([model]))
-        running = read_job(state, [torch.optim.AdamW(model.parameters())], (0, 1))
-        chosen = choose_automatic(replace(job, is_measured_below_4_bits=running.is_measured_below_4_bits))
-        assert (chosen.codec == "split") == is_measured
 
 
 @pytest.mark.parametrize(
@@ -154,21 +123,17 @@ def test_a_run_advises_fewer_than_4_bits_only_for_a_job_that_auto_would_send_so(
 def test_gossip_takes_more_steps_only_for_a_clear_gain(caplog, bits, stream_ratio, expected):
     ratios = {"gossip+plain": 1.0, "gossip+bf16": 1.0, "gossip": stream_ratio}
     chosen = recommend_gossip(replace(describe_twice(2, bits)[1], given_ratios=ratios))
-    assert chosen.codec.startswith(expected)
+    assert chosen[1].startswith(expected)
     for can_save in (True, False):
-        state = RunState(Machines(hosts=(0, 1)), saves_after_failure=can_save)
-        chooser = TopologyChooser(resolve_settings({"topology": "auto"}, {}), 2, True, state)
+        settings = resolve_settings({"topology": "auto"}, {})
+        handler = SyncHandler(build_sync_config(settings, 2))
+        handler.state = RunState(Machines(hosts=(0, 1)), saves_after_failure=can_save)
+        chooser = TopologyChooser(settings, handler, True)
         caplog.clear()
         with caplog.at_level("INFO", "hf_decentral"):
-            chooser._set_chosen_topology(AutoTopologyChoice(chosen.topology, chosen.codec, chosen.why))
+            chooser.switch(Candidate(*chosen))
+            chooser.publish(Choice(chosen[1], 1.0, topology=chosen[0]), LinkBandwidth(1e6, False))
         assert ("no checkpoint when a machine fails" in caplog.text) == (expected != "stream" or not can_save)
-
-
-def test_a_run_gives_the_ratio_that_the_plan_has_for_fine_tuning():
-    flags, running = describe_twice(4, bits=100)
-    [row] = [row for row in plan(flags, fine_tuning=True).rows if row.topology == "auto"]
-    why = recommend_gossip(replace(running, is_fine_tuning=True)).why
-    assert f"Expect about {row.steps_to_same_loss:.2f} times" in why
 
 
 def test_where_no_gossip_fits_the_plan_shows_the_smallest_as_a_run_would_take_it():

@@ -6,6 +6,7 @@ import json
 import logging
 import re
 import subprocess
+import time
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,12 @@ import torch
 from torch import Tensor, nn
 
 from hf_decentral.errors import DecentralizedError, SettingsError
+from hf_decentral.features.auto import topology as auto
+from hf_decentral.features.auto.first_steps import (
+    MIN_RESUMED_STEPS,
+    TRIAL_STEPS,
+    build_no_communication_topology,
+)
 from hf_decentral.job.config.sources import resolve_settings
 from hf_decentral.job.planner import plan
 from hf_decentral.job.planner.cluster import Cluster
@@ -24,19 +31,14 @@ from hf_decentral.job.planner.measured import (
     read_cluster_file,
     write_cluster_file,
 )
-from hf_decentral.job.planner.planning import Recommendation
 from hf_decentral.job.planner.stream import fit_stream, format_stream
 from hf_decentral.job.planner.stream_costs import derive_conditions
-from hf_decentral.plugin import auto
 from hf_decentral.plugin.plugin import DecentralizedPlugin
-from hf_decentral.plugin.trial import (
-    MIN_RESUMED_STEPS,
-    TRIAL_STEPS,
-    StepTimingTrial,
-    build_no_communication_topology,
-)
+from hf_decentral.plugin.sync_config import build_sync_config
 from hf_decentral.sync.gossip import decentralize, gossip
+from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.transport import InMemoryTransport
+from tests.features.auto.links import long_steps, only_gossip
 from tests.plugin.loops import WIDTH, Run, accelerator, mean, model, same
 from tests.processes import run, run_cases
 from tests.scripts.launches import environment
@@ -61,13 +63,8 @@ class Told(logging.Handler):
 
 
 def always(topology: str, averaging: str = "plain") -> None:
-    """What this worker would choose, whatever was measured."""
-
-    def choose(measured: ClusterProfile, **among: Any) -> Recommendation:
-        assert isinstance(measured, ClusterProfile)
-        return Recommendation(topology, averaging, "as the test wants it", 1.5)
-
-    auto.recommend_strategy = choose
+    """Leave this process's runs one candidate, whatever they measure."""
+    only_gossip(topology, averaging).start()
 
 
 def batch(step: int, rank: int) -> tuple[Tensor, Tensor]:
@@ -81,6 +78,7 @@ def steps(r: Run, begin: int, end: int) -> None:
         r.step(*batch(step, r.accelerator.process_index))
 
 
+@long_steps()
 def _whole(rank: int) -> dict[str, Any]:
     output, r = Told(), Run("auto")
     handle = gossip(r.optimizer)
@@ -119,7 +117,7 @@ def test_workers_train_alone_then_average_and_share_one_choice() -> None:
         assert r["chosen"] == r["built"] == results[0]["chosen"] and r["asked"] == "auto"
         assert r["steps"] == TRIAL_STEPS + 9 and r["sent"] > 0
     assert [len(r["told"]) for r in results] == [1, 0, 0]
-    assert "All-Reduce would take" in results[0]["told"][0] and " ms a step" in results[0]["told"][0]
+    assert "a step takes 100 s" in results[0]["told"][0] and "as fast" not in results[0]["told"][0]
 
 
 def _writing(rank: int, file: str) -> str:
@@ -149,13 +147,14 @@ def test_only_auto_writes_what_it_measures() -> None:
 
 def _differing(rank: int) -> tuple[str, str]:
     r = Run("auto")
-    always(("ring", "complete", "one_peer_exponential")[rank], ("int8", "plain", "bf16")[rank])
-    steps(r, 0, TRIAL_STEPS + 3)
+    for step in range(TRIAL_STEPS + 30):
+        time.sleep(0.002 * ((rank + step) % 3))
+        steps(r, step, step + 1)
     return r.plugin.topology, gossip(r.optimizer).plan.averaging
 
 
-def test_worker_0_chooses_for_workers_that_measured_something_else() -> None:
-    assert run(3, _differing) == [("ring", "int8")] * 3
+def test_workers_that_measure_other_times_take_the_same_method() -> None:
+    assert len(set(run(3, _differing))) == 1
 
 
 END, STOPS = TRIAL_STEPS + 8, (4, TRIAL_STEPS - 1, TRIAL_STEPS, TRIAL_STEPS + 5)
@@ -310,6 +309,7 @@ def test_accumulation_skipped_steps_and_evaluations_do_not_hinder_it() -> None:
         )
 
 
+@only_gossip("complete")
 def _two(rank: int, larger_steps: bool) -> dict[str, Any]:
     """As a GAN: the second model's pass is pending while the first one's optimizer steps."""
     a = accelerator()
@@ -442,23 +442,23 @@ def test_a_file_missing_on_one_worker_fails_on_all(tmp_path: Path) -> None:
     )
 
 
-def _choose_among(settings: dict[str, Any], measured: ClusterProfile) -> auto.AutoTopologyChoice:
-    """What four workers of one process choose."""
+def _list_among(settings: dict[str, Any], hosts: tuple[int, ...]) -> list[tuple[str, str]]:
+    """Return the candidates of four workers in one process."""
     params = [torch.nn.Parameter(torch.zeros(4, 10))]
     optimizer = torch.optim.SGD(params, lr=0.1)
     result = resolve_settings({"topology": "auto", **settings}, {})
-    chooser = auto.TopologyChooser(result, 4, True)
-    model = nn.Module()
+    chooser = auto.TopologyChooser(result, SyncHandler(build_sync_config(result, 4)), True)
     decentralize(
         optimizer,
         build_no_communication_topology("auto", 4),
-        model=model,
+        model=nn.Module(),
         order=result.order,
         delay=result.delay,
+        hosts=hosts,
         transport=InMemoryTransport(4),
     )
-    trial = StepTimingTrial(optimizer, None, lambda trial: None)
-    return chooser._pick_best_topology(measured, trial)
+    chooser.start_timing(optimizer, None, 160)
+    return [candidate.method for candidate in chooser.list_candidates(1.0, 1e8)]
 
 
 @pytest.mark.parametrize(
@@ -478,21 +478,17 @@ def _choose_among(settings: dict[str, Any], measured: ClusterProfile) -> auto.Au
 )
 def test_given_settings_are_kept(settings: dict[str, Any], topology: str, averaging: str) -> None:
     hosts = (0, 0, 1, 1) if "hosts" in settings else (0, 1, 2, 3)
-    chosen = _choose_among(settings, _measured(4, hosts))
-    assert re.fullmatch(topology, chosen.topology) and re.fullmatch(averaging, chosen.averaging), chosen
-
-
-def test_it_compares_with_all_reduce_and_leaves_the_advice_to_the_report() -> None:
-    slow = _choose_among({}, _measured(4, (0, 1, 2, 3), "100mbit", "lognormal(0.1, 0.1)", size=1e6))
-    assert "times as fast as All-Reduce" in slow.why
-    quick = _choose_among({}, _measured(4, (0, 0, 0, 0), "none", "10"))
-    assert "All-Reduce" in quick.why and "--" not in slow.why + quick.why
+    candidates = _list_among(settings, hosts)
+    assert 1 <= len(candidates) <= 8
+    assert all(re.fullmatch(topology, own[0]) and re.fullmatch(averaging, own[1]) for own in candidates), (
+        candidates
+    )
 
 
 def test_unsupported_settings_are_refused_before_the_first_step() -> None:
     for settings in ({"averaging": "scalecom", "delay": 2}, {"averaging": "gradient_tracking"}):
         with pytest.raises(SettingsError, match="topology='auto' was given with"):
-            _choose_among(settings, _measured(4, (0, 1, 2, 3)))
+            _list_among(settings, (0, 1, 2, 3))
 
 
 _SCRIPT = """
@@ -505,7 +501,7 @@ plugin = DecentralizedPlugin().attach(accelerator)
 model = torch.nn.Linear(8, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 model, optimizer = accelerator.prepare(model, optimizer)
-for step in range(16):
+for step in range(400):
     accelerator.backward(model(torch.randn(4, 8)).square().mean())
     optimizer.step()
     optimizer.zero_grad()
@@ -536,7 +532,7 @@ def test_a_launched_script(tmp_path: Path, place: str) -> None:
     assert ran.returncode == 0, ran.stderr
     chose = [(tmp_path / f"chosen_{worker}").read_text() for worker in range(2)]
     assert chose[0] == chose[1] and "auto" not in chose[0], ran.stdout
-    assert ran.stderr.count("topology auto: ") == 1
+    assert "topology auto: " in ran.stderr
 
 
 def _ordered(rank: int, order: str) -> dict[str, Any]:

@@ -2,7 +2,6 @@
 
 import io
 from contextlib import redirect_stderr
-from functools import partial
 from unittest.mock import patch
 
 import pytest
@@ -14,19 +13,14 @@ from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral import QuantizedAllReduce
 from hf_decentral.errors import PeerLost, SettingsError
+from hf_decentral.features.auto.rule import Chooser
 from hf_decentral.job.checkpoint.folder import read_manifest
 from hf_decentral.job.config.sources import resolve_settings
-from hf_decentral.sync.allreduce import step_model
-from hf_decentral.sync.allreduce.choice import RunConditions
-from hf_decentral.sync.allreduce.step_model import predict_step_seconds
-from hf_decentral.sync.chooser import step_timer
 from hf_decentral.sync.chooser.ranking import Cost, choose_method
-from hf_decentral.sync.chooser.step_timer import StepTimer, TimedStep
-from hf_decentral.sync.codecs.gradients.tiles import split_gradients_into_chunks
+from tests.features.auto.links import measured_link
 from tests.job.elastic import hosts as elastic_hosts
 from tests.job.elastic.launched import as_launched, meet
 from tests.plugin import loops
-from tests.plugin.auto.links import measured_link
 from tests.plugin.wide_models import SWITCH, continued, wide_mlp
 from tests.processes import run
 from tests.sync.allreduce.callers import SIDE, make_caller
@@ -34,24 +28,7 @@ from tests.sync.allreduce.given_gradients import noise
 from tests.trainer import runs
 from tests.trainer.sharded_runs import weights
 
-takes_the_most_exact = patch("hf_decentral.sync.codecs.gradients.formats.get_allowed_slowdown", lambda _: 1e9)
-STEP = TimedStep(10, {"early": 8, "late": 10})
-
-
-def in_one_chunk(**sizes):
-    return split_gradients_into_chunks({name: (size,) for name, size in sizes.items()}, 1 << 18, 2, None)
-
-
-def test_other_collectives_count_only_between_the_update_and_the_first_gradient():
-    waits = []
-    timer = StepTimer(float, lambda: sum(waits))
-    for _ in range(3):
-        waits.append(0.25)  # for the token counts
-        timer.record_gradients({"weight": torch.zeros(4)})
-        timer.finish_step(torch.device("cpu"))
-        waits.append(8.0)  # for the mean, at the end of backward
-        timer.record_optimizer_step()
-    assert [step.other_waits for step in timer.steps] == [0.25, 0.25]
+takes_the_most_exact = patch.object(Chooser, "_hardly_waits", lambda *_: True)
 
 
 def test_the_most_exact_format_within_five_percent_is_taken():
@@ -87,19 +64,6 @@ def test_no_method_is_much_sooner_than_the_chosen_one_which_is_never_later_than_
     assert chosen.step_ratio <= 1.05 or 1.2 * chosen.seconds_to_loss <= plain + 1e-9
 
 
-@pytest.mark.parametrize(
-    ("timed_work", "work", "transfer", "expected"),
-    [(0, 0, 2, 10.5), (0, 0, 8, 16), (2, 2, 0, 10.5), (2, 0, 0, 8.5), (0, 4, 4, 14)],
-)
-def test_only_the_last_backward_pass_hides_a_transfer(timed_work, work, transfer, expected):
-    chunks = [*in_one_chunk(early=96), *in_one_chunk(late=32)]
-    assert predict_step_seconds(STEP, chunks, timed_work, work, transfer) == expected
-
-
-def test_a_chunk_is_sent_only_once_its_last_gradient_is_ready():
-    assert predict_step_seconds(STEP, in_one_chunk(early=96, late=32), 0, 0, transfer=2) == 12
-
-
 def test_it_implies_all_reduce_and_gossip_refuses_it():
     assert resolve_settings({"averaging": "auto"}, {}).topology == "allreduce"
     assert resolve_settings({"topology": SWITCH, "averaging": "auto"}, {}).strategy.gossip_averaging == "int4"
@@ -108,47 +72,37 @@ def test_it_implies_all_reduce_and_gossip_refuses_it():
             resolve_settings({"averaging": "auto"} | wrong, {})
 
 
-LINKS = {
-    RunConditions(1e6): "plain",
-    RunConditions(2.6e4): "bf16",
-    RunConditions(1.3e4): "int8",
-    RunConditions(1e3): "int4",
-    RunConditions(1.3e4, is_balanced=True): "int4",  # the slow worker's step will shrink
-    RunConditions(): "plain",  # the real link is measured
-}
+# By the steps in which the link carries plain gradients.
+LINKS = {0.001: "plain", 0.12: "bf16", 0.25: "int8", 20: "int4"}
 
 
 def choose_on_links(rank, hosts, kinds):
-    now, choices = 0.0, []
-    step_model.read_clock_after_device_sync = step_timer.read_clock_after_device_sync = lambda device: now
-    gradients = [noise(step, len(hosts), SIDE, SIDE) for step in range(6)]
+    choices = []
+    gradients = [noise(step, len(hosts), SIDE, SIDE) for step in range(12)]
     for kind in kinds:
         mean, average = make_caller(kind, "auto", hosts)
-        for conditions in LINKS:
+        for sending_steps in LINKS:
             mean.load_state_dict({})
-            mean.get_conditions, error = partial(RunConditions, *conditions), 0
-            with redirect_stderr(io.StringIO()) as output:
-                for step, computing in enumerate((9e4, 3e4, 1e3, 1e3, 6e4, 1e3)):  # compiling, evaluating
-                    now += computing / (1 if rank == 1 else 10)
-                    error += average(gradients[step][rank]) - gradients[step].mean(0)
-            assert mean.averaging != "plain" or error.abs().max() < 1e-4  # the residuals have arrived
+            with measured_link(sending_steps), redirect_stderr(io.StringIO()) as output:
+                for gradient in gradients:
+                    average(gradient[rank])
             if rank == 0:
                 (line,) = output.getvalue().splitlines()
                 assert f"chose {mean.averaging}" in line
-                assert ("not measured for an unknown optimizer" in line) == (conditions.link_rate == 1e3)
+                assert ("not measured for an unknown optimizer" in line) == (sending_steps == 20)
             choices.append(mean.averaging)
     model = DistributedDataParallel(nn.Linear(SIDE, SIDE, dtype=torch.bfloat16))
     (reducer := QuantizedAllReduce("auto", hosts)).attach(model)
-    for _ in range(5):
-        now += 1e3
-        model(torch.eye(SIDE, dtype=torch.bfloat16)).sum().backward()
+    with measured_link(0.001):
+        for _ in range(8):
+            model(torch.eye(SIDE, dtype=torch.bfloat16)).sum().backward()
     return [*choices, reducer._mean.averaging]
 
 
 @pytest.mark.ci_cells("hosts0-kinds0")
 @pytest.mark.processes
 @pytest.mark.parametrize(("hosts", "kinds"), [((0, 1), ("fsdp", "group")), ((0, 0, 1, 1), ("ddp",))])
-def test_unequal_workers_agree_on_what_the_link_carries(hosts, kinds):
+def test_workers_agree_on_what_the_link_carries(hosts, kinds):
     expected = [*LINKS.values()] * len(kinds) + ["bf16"]
     assert run(len(hosts), choose_on_links, hosts, kinds) == [expected] * len(hosts)
 
@@ -167,11 +121,12 @@ def save_and_resume(rank, folder):
     for averaging in ("auto", "int4", "int1"):
         r = loops.Run("allreduce", averaging=averaging, hosts="1,1")
         with patch("hf_decentral.sync.allreduce.low_bit_rule.trains_language_model", lambda _: True):
-            r.train(5, noisy=False)
+            r.train(8, noisy=False)
         r.accelerator.save_state(f"{folder}/{averaging}")
         whole, (again, formats) = continued(r)[0], resume(rank, f"{folder}/{averaging}")
         is_kept = averaging == "auto"
-        assert formats == ["split" if is_kept else "int4"] and torch.equal(whole, again) == is_kept
+        assert formats == ["split" if is_kept else "int4"], (averaging, formats)
+        assert torch.equal(whole, again) == (averaging != "int1"), averaging
     assert resume(rank, f"{folder}/auto", "1")[1] == []
 
 

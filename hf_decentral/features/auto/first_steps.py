@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
-from statistics import median
+from statistics import median, median_low
 from typing import Any, cast
 
 import torch
@@ -19,11 +20,11 @@ from hf_decentral.job.planner.codec_costs import get_trainable_parameter_shapes
 from hf_decentral.job.planner.measured import write_cluster_file
 from hf_decentral.job.planner.timers import StepPhaseTimer, StepTimeSummary
 from hf_decentral.rounds import Round
-from hf_decentral.sync.chooser.step_timer import StepTimer
 from hf_decentral.sync.gossip import Gossip, gossip
 from hf_decentral.sync.gossip.stream.shared_model import SharedModel
 from hf_decentral.sync.replicas.parameters import count_trained_bytes, get_params
 from hf_decentral.sync.replicas.steps import is_dummy_step
+from hf_decentral.sync.transport.stopwatch import read_clock_after_device_sync
 from hf_decentral.topology.base import Topology
 from hf_decentral.utils.log import print_status
 
@@ -54,7 +55,8 @@ class StepTimingTrial:
         after: a callback that all workers run after every step, also once the topology is chosen.
 
     Attributes:
-        timer: has the times of whole steps.
+        method: the topology and averaging that the optimizer has been given; None while it trains alone.
+        seconds: the time of each of these steps.
         phase_timer: times their passes too, if a cluster file is to be written.
         initial_weights: the weights before the first step, if streamed gossip may continue from them.
     """
@@ -68,7 +70,9 @@ class StepTimingTrial:
     ) -> None:
         self.optimizer = optimizer
         self.handle: Gossip = gossip(optimizer)
-        self.timer = StepTimer()
+        self.method: tuple[str, str] | None = None
+        self.seconds: list[float] = []
+        self._step_began = 0.0
         self.phase_timer: StepPhaseTimer | None = None
         self.model = model
         self.initial_weights: SharedModel | None = None
@@ -77,8 +81,10 @@ class StepTimingTrial:
         self._step = 0
         self._first_step: int | None = None
         self._length = TRIAL_STEPS
-        optimizer.register_step_pre_hook(self._record_step_number)
-        optimizer.register_step_post_hook(self._advance_trial_after_step)
+        self.hooks = [
+            optimizer.register_step_pre_hook(self._record_step_number),
+            optimizer.register_step_post_hook(self._advance_trial_after_step),
+        ]
 
     @property
     def is_active(self) -> bool:
@@ -120,8 +126,19 @@ class StepTimingTrial:
         self._length = steps
         self.initial_weights = None
         self.phase_timer = StepPhaseTimer(self.optimizer, self.model) if times_phases else None
-        self.timer = StepTimer()
-        self.timer.finish_step(self.device)  # starts its clock
+        self.seconds = []
+        self._step_began = read_clock_after_device_sync(self.device)
+
+    def estimate_compute(self) -> float:
+        """Return the seconds of a usual step. One that warms up serves only if the choice cannot wait."""
+        return median_low(self.seconds[_WARM_UP:] or self.seconds[-1:])
+
+    @contextmanager
+    def pause(self) -> Iterator[None]:
+        """Return a context whose time belongs to no step."""
+        began = read_clock_after_device_sync(self.device)
+        yield
+        self._step_began += read_clock_after_device_sync(self.device) - began
 
     def stop_timing(self) -> None:
         """Remove the hooks that time the passes."""
@@ -150,9 +167,9 @@ class StepTimingTrial:
         if self.phase_timer is not None and step - _WARM_UP == self._first_step:
             self.phase_timer.clear()
         if self.is_active:
-            if self.timer.count <= _WARM_UP:  # such a step serves only if the choice cannot wait
-                self.timer.steps.clear()
-            self.timer.finish_step(self.device)
+            now = read_clock_after_device_sync(self.device)
+            self.seconds.append(now - self._step_began)
+            self._step_began = now
         if self.initial_weights is not None and self.handle.workers > 2:  # so a stream may have a gain
             self.initial_weights.edits.record_weights()  # which must not multiply what the script writes
         self._on_step(self)

@@ -1,0 +1,13 @@
+"""``auto``: try a few methods on the job's own steps, keep the fastest, and choose again if the job changes.
+
+It observes the two engines, and is told of each step. Read ``rule.py`` first::
+
+    rule.py          the rule: what to try, what to keep, and when to choose again
+    lookout.py       lets the workers compare their steps and probe the link, in the background
+    formats.py       applies the rule to a ``HostMean``, for ``averaging=auto``
+    topology.py      applies it to gossiping optimizers, for ``topology=auto``
+    methods.py       joins both, and moves a run between them, for ``method=auto``
+    gossip.py        lists gossip's candidates
+    first_steps.py   times the first steps of ``topology=auto``, in which the workers train alone
+    cluster_file.py  asks the planner instead, if the settings name a cluster file
+"""
