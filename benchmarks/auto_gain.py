@@ -102,7 +102,7 @@ def make_settings(method: str) -> dict[str, str]:
     return {"DECENTRAL_TOPOLOGY": "allreduce", "DECENTRAL_AVERAGING": method}
 
 
-def run_worker(job: Path, rank: int, namespace: str, variables: dict[str, str]) -> None:
+def run_worker(script: Path, job: Path, rank: int, namespace: str, variables: dict[str, str]) -> None:
     """Run the job in a forked process, as a launcher's worker would, but without the time for imports."""
     log = os.open(job.with_name(f"{rank}.txt"), os.O_WRONLY | os.O_CREAT)
     os.dup2(log, sys.stdout.fileno())
@@ -110,7 +110,7 @@ def run_worker(job: Path, rank: int, namespace: str, variables: dict[str, str]) 
     if namespace and ctypes.CDLL(None).setns(os.open(f"/run/netns/{namespace}", os.O_RDONLY), 0):
         raise OSError(f"cannot enter the network namespace {namespace}")
     os.environ.update(variables)
-    sys.argv = [str(JOB), str(job)]
+    sys.argv = [str(script), str(job)]
     if arguments := build_reexec_arguments(sys.argv):  # the start-up hook's decision
         sys.argv = arguments[1:]
         runpy.run_module(sys.argv[0], run_name="__main__")
@@ -132,7 +132,7 @@ def run_job(job: dict[str, Any], method: str, hosts: NamespaceHosts | None = Non
                 variables |= {"WORLD_SIZE": str(hosts.hosts), "RANK": str(rank), "GROUP_RANK": str(rank)}
                 variables |= {"LOCAL_WORLD_SIZE": "1", "LOCAL_RANK": "0", "OMP_NUM_THREADS": "1"}
                 namespace = hosts.wrap_command(rank, [])[-1]
-            arguments = (folder / "job.json", rank, namespace, variables)
+            arguments = (JOB, folder / "job.json", rank, namespace, variables)
             workers.append(multiprocessing.get_context("fork").Process(target=run_worker, args=arguments))
             workers[-1].start()
 
