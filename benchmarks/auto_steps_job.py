@@ -30,11 +30,11 @@ MODELS = {
     "gpt2": (AutoModelForCausalLM, "openai-community/gpt2"),
     "smollm2": (AutoModelForCausalLM, "HuggingFaceTB/SmolLM2-135M"),
     "lora": (AutoModelForCausalLM, "HuggingFaceTB/SmolLM2-135M"),
-    "bert": (AutoModelForSequenceClassification, "google-bert/bert-base-uncased"),
-    "vit": (AutoModelForImageClassification, "google/vit-base-patch16-224"),
+    "bert": (AutoModelForSequenceClassification, "sentence-transformers/all-MiniLM-L6-v2"),
+    "vit": (AutoModelForImageClassification, "facebook/dinov2-small"),
 }
 LENGTH = 64
-PATCHES = 197  # the tokens of an image
+PATCHES = 257  # the tokens of an image
 SAMPLES = 256
 
 
@@ -75,7 +75,7 @@ class TakeTurns(TrainerCallback):
 
 def make_sample(name: str) -> dict[str, Any]:
     if name == "vit":
-        return {"pixel_values": torch.randn(3, 224, 224), "labels": int(torch.randint(1000, ()))}
+        return {"pixel_values": torch.randn(3, 224, 224), "labels": int(torch.randint(2, ()))}
     tokens = torch.randint(1000, 20000, (LENGTH,))
     return {"input_ids": tokens, "labels": int(tokens[0] % 2) if name == "bert" else tokens}
 
