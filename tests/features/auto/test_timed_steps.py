@@ -1,5 +1,6 @@
 """``auto`` with its real timer. The steps move its clock, so that this machine's speed does not count."""
 
+from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
@@ -32,6 +33,7 @@ def train(rank, sending_seconds, **settings):
 
     with (
         patch.object(rule, "read_clock_after_device_sync", read_clock),
+        patch.object(rule, "time", SimpleNamespace(perf_counter=lambda: read_clock(torch.device("cpu")))),
         patch.object(first_steps, "read_clock_after_device_sync", read_clock),
         patch.object(formats, "read_clock_after_device_sync", read_clock),
         patch.object(mean, "read_clock_after_device_sync", read_clock),

@@ -78,6 +78,7 @@ def choose(folder, library=jobs.UNSHARDED, sending_steps=SLOW, is_masked=False, 
     """Return auto's format, whether the optimizer looks ahead, and the weights."""
     with (
         measured_link(sending_steps),
+        patch("hf_decentral.sync.codecs.gradients.formats.list_choices_below_4_bits", lambda _: ["split"]),
         patch(
             "hf_decentral.features.auto.formats.has_free_host_memory", lambda _: has_memory or runs.get_node()
         ),

@@ -205,6 +205,7 @@ def train(folder, rate, resume=None, variant="lora", is_lower_bound=False, **cha
     return trainer, output.getvalue()
 
 
+@long_steps()
 def choose_and_resume(rank, folder):
     whole, printed = train(f"{folder}/whole", SLOW, hosts="1,1", save_strategy="steps", save_steps=6)
     assert whole.plugin.handler.state.chosen_formats == ["subbit"]

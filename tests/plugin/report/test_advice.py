@@ -23,6 +23,7 @@ from hf_decentral.sync.handlers.job_clock import JobClock, JobTimes
 from hf_decentral.sync.handlers.parts.traffic import Traffic
 from hf_decentral.sync.handlers.tally import TrainingTotals
 from hf_decentral.sync.transport.link_test import LinkBandwidth
+from tests.features.auto.links import long_steps, only_gossip
 from tests.plugin.report.loops import Loop, listen
 from tests.processes import OUR_LAUNCHER, run
 from tests.trainer import runs
@@ -117,7 +118,8 @@ def _train_on_a_slow_link(rank, folder):
         said.append("\n".join(record.getMessage() for record in log.buffer))
         log.buffer.clear()
     lifecycle.measure_link_bandwidth = lambda *_: LinkBandwidth(1e4, False)
-    runs.shallow_trainer(folder, topology="auto", optim="accumadam", max_steps=20).train()
+    with long_steps(), only_gossip("complete", "stream(4, 2)"):
+        runs.shallow_trainer(folder, topology="auto", optim="accumadam", max_steps=20).train()
     return [*said, "\n".join(record.getMessage() for record in log.buffer)]
 
 

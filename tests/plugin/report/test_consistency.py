@@ -11,6 +11,7 @@ from hf_decentral.plugin.report.summary import RunSummary, compute_run_metrics
 from hf_decentral.sync.handlers.job_clock import JobTimes
 from hf_decentral.sync.handlers.tally import TrainingTotals
 from hf_decentral.sync.transport.link_test import LinkBandwidth
+from tests.features.auto.links import long_steps, only_gossip
 from tests.plugin.report.loops import Loop, listen
 from tests.processes import run
 
@@ -36,8 +37,9 @@ def test_the_mean_wait_is_named_where_the_first_workers_differs():
 def _train_with_auto(rank):
     os.environ.update(GROUP_RANK=str(rank), LOCAL_RANK="0")
     lifecycle.measure_link_bandwidth = lambda *_: LinkBandwidth(32 * 256 * 256 / 20, False)  # 20 s for DDP
-    log, loop = listen(), Loop(topology="auto")
-    loop.train(20, pause=0.01)
+    with long_steps(), only_gossip("complete", "stream(4, 2)"):
+        log, loop = listen(), Loop(topology="auto")
+        loop.train(30, pause=0.01)
     return loop.figures(), "\n".join(record.getMessage() for record in log.buffer)
 
 

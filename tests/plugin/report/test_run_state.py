@@ -9,6 +9,7 @@ from hf_decentral.plugin import lifecycle
 from hf_decentral.sync.handlers.state import RunState
 from hf_decentral.sync.transport.link_test import LinkBandwidth
 from hf_decentral.utils.launched import VARIABLE, LaunchInfo
+from tests.features.auto.links import long_steps
 from tests.processes import run
 from tests.trainer import runs
 
@@ -34,9 +35,10 @@ def train_with_and_without_report(folder, settings):
 
 
 def _train_on_two_hosts(rank, folder):
-    # On this link the choice is split. A run that missed it would measure the loopback, and send more bits.
+    # A run that missed this link would measure the loopback, and send more bits.
     with patch.object(lifecycle, "measure_link_bandwidth", return_value=LinkBandwidth(10.0, False)):
-        assert train_with_and_without_report(folder, AUTO).chosen_formats == ["split"]
+        with long_steps():
+            assert train_with_and_without_report(folder, AUTO).chosen_formats == ["subbit(32)"]
         shares = train_with_and_without_report(folder, SAME_BATCH).shares
     assert shares.is_balanced and shares.has_fixed_speeds
     state = train_with_and_without_report(folder, {"topology": "ring", "max_steps": 2})
