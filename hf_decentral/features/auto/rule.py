@@ -528,7 +528,7 @@ class Chooser:
             yield from self._wait_for_change(patience=2 ** max(1, len(trials)))
             trials.append(self._steps)
             self._job = self.engine.describe_job()._replace(planned_steps=self._job.planned_steps)
-            self._read_step(is_exact=True)
+            self._warm_up = 1  # gossip counts the link's test among the next step's waits
             yield from self._try_methods()
 
     def _wait_for_change(self, patience: int) -> Steps[None]:
@@ -639,7 +639,11 @@ class Chooser:
         waited = self.engine.read_waits()
         began, waited_before = self._last_reading
         self._last_reading = (now, waited)
-        return Step(now - began, min(max(0.0, waited - waited_before), 0.999 * (now - began)))
+        seconds = now - began
+        waited = max(0.0, waited - waited_before)
+        if is_exact and waited > seconds:  # some belong to an earlier step
+            waited = 0.0
+        return Step(seconds, min(waited, 0.999 * seconds))
 
     def _compute_transfer(self, nbytes: float) -> float:
         return 8 * nbytes / self._link.bits_per_second

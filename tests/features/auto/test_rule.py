@@ -236,6 +236,16 @@ def test_it_returns_from_the_stream_to_the_stock_job():
     assert job.train(100).method.method == ("allreduce", "plain")
 
 
+def test_a_link_test_that_counts_as_the_next_steps_wait_does_not_shorten_the_computing():
+    job = Simulation(100).train(100)
+    job.sending = 0.01
+    while not job.link_tests:
+        job.train(1)
+    job.waited += 3
+    job.train(100)
+    assert job.method.method == ("allreduce", "plain") and job.chooser._compute == pytest.approx(1, rel=0.1)
+
+
 def test_it_follows_a_step_that_has_become_longer():
     job = Simulation(3, may_gossip=False).train(100)
     assert job.method.averaging == "int8" or job.method.averaging == "int4"
