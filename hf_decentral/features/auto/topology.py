@@ -548,6 +548,8 @@ class TopologyChooser:
     def _set_method(self, topology: str, averaging: str) -> None:
         if self.chosen is None:  # a later change continues the report's totals
             self._tally.discard_trial_steps()
+            if not self._state.saves_after_failure:
+                self._advise_to_save()
         self.chosen = GossipMethod(topology, averaging)
         for trial in self._trials:
             trial.stop_timing()
@@ -558,8 +560,11 @@ class TopologyChooser:
         if not self._first or self._state.began_under_auto:  # under which the report says it
             return
         print_status(f"topology auto: {method.topology}, {method.averaging} averaging: {why}")
-        will_save = self._state.saves_after_failure and is_stream(method.averaging)
-        if self._state.machines.num_hosts > 1 and not will_save:
+        if self._state.saves_after_failure and not is_stream(method.averaging):
+            self._advise_to_save()
+
+    def _advise_to_save(self) -> None:
+        if self._first and self._state.machines.num_hosts > 1 and not self._state.began_under_auto:
             print_status("this run writes no checkpoint when a machine fails, so save regularly")
 
 

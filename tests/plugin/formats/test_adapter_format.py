@@ -207,23 +207,24 @@ def train(folder, rate, resume=None, variant="lora", is_lower_bound=False, **cha
 
 @long_steps()
 def choose_and_resume(rank, folder):
-    whole, printed = train(f"{folder}/whole", SLOW, hosts="1,1", save_strategy="steps", save_steps=6)
+    slow = SLOW / 1e4  # for steps of 100 s
+    whole, printed = train(f"{folder}/whole", slow, hosts="1,1", save_strategy="steps", save_steps=6)
     assert whole.plugin.handler.state.chosen_formats == ["subbit"]
     if rank == 0:
         bits = 8 * whole.plugin.sent_bytes / 8 / len(join_trained(whole.model))  # no step was in int4
         assert 0.55 < bits < 0.65
         assert re.search(r"auto chose subbit: .* The same loss takes about [\d.]+ times the steps", printed)
         assert "expect All-Reduce's loss after" in printed and "smaller --averaging" not in printed
-    resumed, _ = train(f"{folder}/resumed", SLOW, f"{folder}/whole/checkpoint-6", hosts="1,1")
+    resumed, _ = train(f"{folder}/resumed", slow, f"{folder}/whole/checkpoint-6", hosts="1,1")
     assert torch.equal(join_trained(resumed.model), join_trained(whole.model))
     assert all(state[PENDING].any() for state in whole.optimizer.state.values())  # as if it were named
     chosen = []
     for rate, changed in (
-        (SLOW, {"optim": "adamw_bnb_8bit"}),
-        (SLOW, {"optim": "adafactor"}),
-        (SLOW, {"variant": "modules_to_save"}),
+        (slow, {"optim": "adamw_bnb_8bit"}),
+        (slow, {"optim": "adafactor"}),
+        (slow, {"variant": "modules_to_save"}),
         (FAST, {}),
-        (SLOW, {"adam_beta1": 0.5}),
+        (slow, {"adam_beta1": 0.5}),
     ):
         trainer, printed = train(folder, rate, hosts="1,1", max_steps=5, **changed)
         chosen += trainer.plugin.handler.state.chosen_formats
@@ -231,7 +232,7 @@ def choose_and_resume(rank, folder):
         assert looks_ahead == (chosen[-1] == "subbit")
     assert chosen[:3] == ["subbit", "int4", "int4"] and chosen[3] in ("plain", "bf16", "int8", "int4")
     assert chosen[4] == "int4"
-    trainer, printed = train(folder, SLOW, variant="adalora", hosts="1,1", max_steps=6)
+    trainer, printed = train(folder, slow, variant="adalora", hosts="1,1", max_steps=6)
     assert trainer.plugin.handler.state.chosen_formats == ["int4"]
     assert rank or "not measured for this kind of adapter" in printed
 

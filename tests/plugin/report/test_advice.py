@@ -138,5 +138,5 @@ def test_runs_advise_in_their_first_steps_and_a_streamed_one_counts_its_steps(tm
     assert not re.search("as soon|alone|stock choice", reduced + gossiped + loop + streamed)
     [period] = re.findall(r"auto: complete, stream\((\d+)", automatic)
     ratio = estimate_stream_ratio(Training(steps=20), int(period))
-    assert f"Expect about {ratio:.2f} times the steps" in automatic
+    assert f"Expect about {ratio:.2f} times the steps" in automatic, automatic
     assert f"loss after an assumed {ratio:g} times the steps" in automatic, automatic

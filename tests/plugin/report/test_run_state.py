@@ -38,7 +38,8 @@ def _train_on_two_hosts(rank, folder):
     # A run that missed this link would measure the loopback, and send more bits.
     with patch.object(lifecycle, "measure_link_bandwidth", return_value=LinkBandwidth(10.0, False)):
         with long_steps():
-            assert train_with_and_without_report(folder, AUTO).chosen_formats == ["subbit(32)"]
+            chosen = train_with_and_without_report(folder, AUTO).chosen_formats
+        assert chosen == ["split"], chosen
         shares = train_with_and_without_report(folder, SAME_BATCH).shares
     assert shares.is_balanced and shares.has_fixed_speeds
     state = train_with_and_without_report(folder, {"topology": "ring", "max_steps": 2})

@@ -1,4 +1,4 @@
-"""``auto`` takes bf16 on a link that carries half of the weights in a step, and such a run resumes."""
+"""``auto`` takes bf16 on a link that is too slow for plain gossip, and such a run resumes."""
 
 import pytest
 import torch
@@ -14,7 +14,7 @@ RUN = {"optim": "accumadam", "max_steps": TRIAL_STEPS + 5, "topology": None}
 
 @long_steps()
 def train_and_resume(rank, folder, gpus):
-    link = 18 * weights(shallow_trainer(folder).model).numel() / STEP_SECONDS
+    link = 10 * weights(shallow_trainer(folder).model).numel() / STEP_SECONDS
     saved, how = f"{folder}/checkpoint-{TRIAL_STEPS + 3}", RUN | {"hosts": f"{gpus},{gpus}"}
     with launched(link, [gpus, gpus]):
         whole = shallow_trainer(folder, save_strategy="steps", save_steps=TRIAL_STEPS + 3, **how)
