@@ -105,9 +105,9 @@ def choose_in_a_full_container(folder: Path) -> str:
     with patch.object(pinned, "_CGROUP", folder):
         reducer.attach(model)
         reducer._mean.get_conditions = lambda: RunConditions(LinkBandwidth(1.0, False))
-        for _ in range(3):  # on such a link, no more steps are timed
+        for _ in range(5):  # on such a link, no more steps are timed
             model(torch.randn(64, device=GPU)).sum().backward()
-            assert list(reducer.state_dict()) == [":format after auto"]
+    assert not reducer._mean.observer.is_trying
     return reducer._mean.chosen
 
 

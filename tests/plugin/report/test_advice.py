@@ -118,7 +118,7 @@ def _train_on_a_slow_link(rank, folder):
         said.append("\n".join(record.getMessage() for record in log.buffer))
         log.buffer.clear()
     lifecycle.measure_link_bandwidth = lambda *_: LinkBandwidth(1e4, False)
-    with long_steps(), only_gossip("complete", "stream(4, 2)"):
+    with long_steps(), only_gossip("complete", "stream(60, 2)"):
         runs.shallow_trainer(folder, topology="auto", optim="accumadam", max_steps=20).train()
     return [*said, "\n".join(record.getMessage() for record in log.buffer)]
 
