@@ -31,7 +31,7 @@ def choose(bits):
 
 
 if __name__ == "__main__":
-    assert [choose(bits) for bits in (100, 18, 1)] == ["plain", "bf16", "stream"]
+    assert [choose(bits) for bits in (100, 10, 1)] == ["plain", "bf16", "stream"]
     with patch("torch.cuda.mem_get_info", lambda device: (0, 0)):  # the card is full
         assert choose(100) == "stream"
     with patch("torch.cuda.max_memory_allocated", lambda device=None: 0.95 * CARD.total_memory):
