@@ -199,6 +199,7 @@ def train(folder, rate, resume=None, variant="lora", is_lower_bound=False, **cha
     trainer = DecentralizedTrainer(make_model(variant), args, train_dataset=runs.Rows())
     with (
         patch.object(lifecycle, "measure_link_bandwidth", lambda *_: LinkBandwidth(rate, is_lower_bound)),
+        patch("hf_decentral.features.auto.formats.time_link", lambda *_: LinkBandwidth(rate, is_lower_bound)),
         redirect_stderr(io.StringIO()) as output,
     ):
         trainer.train(resume_from_checkpoint=resume)
