@@ -240,7 +240,8 @@ class ElasticAllReduce(ElasticHandler):
         mean.host_mean.finish_step()
         observer = mean.host_mean.observer
         self.state.choice = (observer and observer.choice) or self.state.choice
-        if mean.host_mean.chosen:
+        # A new group keeps the recorded format, so it must not be one that is only being tried.
+        if mean.host_mean.chosen and not (observer and observer.is_trying):
             self.state.chosen_formats = [mean.host_mean.chosen]
         return mean, first_hosts_buffers
 
