@@ -290,9 +290,10 @@ def test_auto_goes_below_four_bits_only_where_that_was_measured_and_pays(tmp_pat
     run(2, choose_and_resume, str(tmp_path))
 
 
+@long_steps()
 def train_under_a_lighthouse(rank, store, folder):
     as_launched(rank, store)
-    trainer, _ = train(f"{folder}/{rank}", SLOW)
+    trainer, _ = train(f"{folder}/{rank}", SLOW / 1e4)  # for steps of 100 s
     assert trainer.plugin.handler.state.chosen_formats == ["subbit"]
     meet(rank, store, "trained")
     return join_trained(trainer.model)
