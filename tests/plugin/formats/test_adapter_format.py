@@ -29,6 +29,7 @@ from hf_decentral.sync.chooser.step_ratios import (
 )
 from hf_decentral.sync.codecs.gradients.adapters import find_adapter_rank, is_measured_adapter
 from hf_decentral.sync.codecs.gradients.narrow_format import NarrowFormat
+from hf_decentral.sync.handlers.state import RunState
 from hf_decentral.sync.transport.link_test import LinkBandwidth
 from tests.features.auto.links import long_steps
 from tests.job.elastic import hosts as elastic_hosts
@@ -199,7 +200,6 @@ def train(folder, rate, resume=None, variant="lora", is_lower_bound=False, **cha
     trainer = DecentralizedTrainer(make_model(variant), args, train_dataset=runs.Rows())
     with (
         patch.object(lifecycle, "measure_link_bandwidth", lambda *_: LinkBandwidth(rate, is_lower_bound)),
-        patch("hf_decentral.features.auto.formats.time_link", lambda *_: LinkBandwidth(rate, is_lower_bound)),
         redirect_stderr(io.StringIO()) as output,
     ):
         trainer.train(resume_from_checkpoint=resume)
@@ -293,7 +293,10 @@ def test_auto_goes_below_four_bits_only_where_that_was_measured_and_pays(tmp_pat
 @long_steps()
 def train_under_a_lighthouse(rank, store, folder):
     as_launched(rank, store)
-    trainer, _ = train(f"{folder}/{rank}", SLOW / 1e4)  # for steps of 100 s
+    measured = RunState.get_run_conditions
+    link = LinkBandwidth(SLOW / 1e4, False)  # for steps of 100 s
+    with patch.object(RunState, "get_run_conditions", lambda state: measured(state)._replace(link=link)):
+        trainer, _ = train(f"{folder}/{rank}", SLOW)
     assert trainer.plugin.handler.state.chosen_formats == ["subbit"]
     meet(rank, store, "trained")
     return join_trained(trainer.model)
