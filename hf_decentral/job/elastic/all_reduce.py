@@ -241,7 +241,7 @@ class ElasticAllReduce(ElasticHandler):
         observer = mean.host_mean.observer
         self.state.choice = (observer and observer.choice) or self.state.choice
         # A new group keeps the recorded format, so it must not be one that is only being tried.
-        if mean.host_mean.chosen and not (observer and observer.is_trying):
+        if mean.host_mean.chosen and not mean.host_mean.is_trying:
             self.state.chosen_formats = [mean.host_mean.chosen]
         return mean, first_hosts_buffers
 

@@ -95,7 +95,7 @@ class QuantizedAllReduce:
         self._pipeline = CollectivePipeline.open(layout, hosts, timeout)
         self._mesh = mesh
         self._closed = False
-        self._owed: dict[str, Tensor] | None = None  # the residuals, after hand_over()
+        self._kept_residuals: dict[str, Tensor] | None = None  # after hand_over()
         self._workers = len(layout.ranks_by_worker)
         self._numel = 0
         self._bytes_offset = 0
@@ -289,21 +289,21 @@ class QuantizedAllReduce:
 
         Under FSDP2 and ZeRO they are added where those were averaged. Under DDP, call :meth:`seed_gradients`.
         """
-        self._owed = self._mean.pop_residuals()
+        self._kept_residuals = self._mean.pop_residuals()
         self.close()
 
     def seed_gradients(self, model: nn.Module) -> None:
         """Add what :meth:`hand_over` has kept to an unsharded model's gradients, before a backward pass."""
         for name, p in model.named_parameters():
-            if self._owed and name in self._owed and p.requires_grad:
+            if self._kept_residuals and name in self._kept_residuals and p.requires_grad:
                 if p.grad is None:
                     p.grad = torch.zeros_like(p)
-                self._add_owed({name: p.grad.permute(p.grad.dim_order()).view(-1)})
+                self._add_kept_residuals({name: p.grad.permute(p.grad.dim_order()).view(-1)})
 
-    def _add_owed(self, gradients: Mapping[str, Tensor]) -> None:
-        owed = self._owed or {}
-        for name in gradients.keys() & owed.keys():
-            add_across_devices(gradients[name].view(-1), owed.pop(name))
+    def _add_kept_residuals(self, gradients: Mapping[str, Tensor]) -> None:
+        residuals = self._kept_residuals or {}
+        for name in gradients.keys() & residuals.keys():
+            add_across_devices(gradients[name].view(-1), residuals.pop(name))
 
     def detach_from_fsdp(self) -> None:
         """Leave the gradients of the attached FSDP2 model to each worker."""
@@ -359,8 +359,8 @@ class QuantizedAllReduce:
 
     def _average_slices(self, gradients: Mapping[str, Tensor], device: torch.device) -> None:
         """Replace all of a step's gradients by their mean, which is computed on ``device``. Collective."""
-        if self._owed is not None:
-            self._add_owed(gradients)
+        if self._kept_residuals is not None:
+            self._add_kept_residuals(gradients)
             return
         self._check_not_closed()
         self._mean.choose_first_format(torch.zeros(1, device=device))
@@ -396,7 +396,7 @@ class QuantizedAllReduce:
         FSDP2 uses ``buffer`` right afterwards (to divide, cast and accumulate it), so this call usually waits
         for the other workers. Under NCCL only the calling stream waits.
         """
-        if self._owed is None:
+        if self._kept_residuals is None:
             self._check_not_closed()
         if buffer.is_cuda:  # FSDP2 frees it after casting, on a stream that does not wait for the reduction
             buffer.record_stream(torch.cuda.current_stream())
@@ -405,8 +405,8 @@ class QuantizedAllReduce:
         contents = FsdpBuffer(buffer, sys._getframe(1).f_locals, self._names)
         sizes = {name: math.prod(shape) for name, shape in contents.shapes.items()}
         gradients = split_by_parameter(buffer, sizes)
-        if self._owed is not None:
-            self._add_owed(gradients)
+        if self._kept_residuals is not None:
+            self._add_kept_residuals(gradients)
             return
         if not contents.needs_all_reduce:
             self._mean.accumulate(gradients)

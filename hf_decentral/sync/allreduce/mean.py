@@ -220,6 +220,11 @@ class HostMean:
         self.like = like.new_zeros(1, dtype=torch.float32)
 
     @property
+    def is_trying(self) -> bool:
+        """Whether the observer may change the format in the next few steps."""
+        return self.observer is not None and self.observer.is_trying
+
+    @property
     def local_numel(self) -> int:
         """The gradient elements that this process has planned, or before that those of its model."""
         return sum(sum(reducer.sizes.values()) for reducer in self.reducers.values()) or self._numel
@@ -326,7 +331,7 @@ class HostMean:
         reducer = QuantizedReducer(shapes, self._format, position, device, numel, self._dtype, options)
         self.reducers[unit] = reducer
         self.like = reducer.checksum.new_zeros(1)
-        if not (self.observer and self.observer.is_trying) and self._should_compile(unit):
+        if not self.is_trying and self._should_compile(unit):
             reducer.compile_quantizers()
         if self._in_order:
             order = {name: index for index, name in enumerate(shapes)}
@@ -434,13 +439,13 @@ class HostMean:
     def finish_flushed_step(self, last_mean: Tensor) -> None:
         """End a step whose gradients the caller has averaged. Collective."""
         self.passes += 1
-        if self.observer and self.observer.is_trying:
+        if self.is_trying:
             self._counter.count_mean(last_mean)  # an overflow reaches the first layers, which come last
         if self.observer:
             self.observer.end_step()
 
     def pop_residuals(self) -> dict[str, Tensor]:
-        """Return all that is still owed to the gradients, by name and on the CPU, and forget it."""
+        """Return the residuals, by name and on the CPU, and forget them."""
         self.set_format(formats.PLAIN)
         carried = self._carried
         self._carried = {}
@@ -468,7 +473,7 @@ class HostMean:
         checksums = self.runner.gather_in_shard_group(
             local[0] if len(local) == 1 else torch.stack(local).sum(0)
         )
-        if self._is_below_4_bits or (self.observer and self.observer.is_trying):
+        if self._is_below_4_bits or self.is_trying:
             self._counter.count_mean(checksums)
         for unit in self.reducers:  # a name for a reducer would keep its residuals through a change of format
             self.reducers[unit].finish_step(checksums)
