@@ -482,11 +482,6 @@ class HostMean:
         if self.observer:
             self.observer.end_step()
 
-    @property
-    def _is_below_4_bits(self) -> bool:
-        bits = formats.parse_format(self.averaging).row.bits
-        return bits is not None and bits < 4 and self.position.hosts > 1
-
     def _check_optimizer(self) -> None:
         """Warn of ``split`` with an unproven optimizer. ``auto`` leaves any format below 4 bits then, which
         a checkpoint may have brought, or which it chose before a schedule changed the betas.
@@ -572,9 +567,9 @@ class HostMean:
 
     def set_format(self, averaging: str) -> None:
         """Change the format for good, keeping all residuals. All workers must do so at the same step."""
+        self.try_format(averaging)
         self.observer = None
         self.overlaps = True
-        self.try_format(averaging)
         self.compile_if_worthwhile()
 
     def try_format(self, averaging: str) -> None:
@@ -609,9 +604,12 @@ class HostMean:
         """Take a chosen format, or with an empty string the configured one."""
         name = chosen or self.configured
         formats.check_all_reduce_averaging(name)
-        self.averaging = formats.PLAIN if name == formats.AUTO_FORMAT else name
+        averaging = formats.PLAIN if name == formats.AUTO_FORMAT else name
+        self._format, self._dtype = _build_wire_format(averaging)  # which may refuse its arguments
+        self.averaging = averaging
         self.chosen = "" if name == formats.AUTO_FORMAT else chosen
-        self._format, self._dtype = _build_wire_format(self.averaging)
+        bits = formats.parse_format(averaging).row.bits
+        self._is_below_4_bits = bits is not None and bits < 4 and self.position.hosts > 1
 
     def read_conditions(self) -> RunConditions:
         """Return the run's conditions, with what the means so far have shown."""
