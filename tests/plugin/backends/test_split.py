@@ -94,9 +94,10 @@ def choose(folder, library=jobs.UNSHARDED, sending_steps=SLOW, is_masked=False, 
 
 
 def choose_and_resume(folder, library):
-    whole = choose(folder, library, save_strategy="steps", save_steps=6)
+    """Resume after the trial, which a resumed run would otherwise begin again."""
+    whole = choose(folder, library, save_strategy="steps", save_steps=12, max_steps=14)
     with measured_link(SLOW):
-        return *whole, jobs.train(folder, library, folder / "checkpoint-6", **AUTO)
+        return *whole, jobs.train(folder, library, folder / "checkpoint-12", **AUTO | {"max_steps": 14})
 
 
 class ScriptCallback(TrainerCallback):
