@@ -71,7 +71,7 @@ def use_powersgd(plugin: DecentralizedPlugin, rank: int) -> None:
 
             def correct_traffic(_: torch.Tensor) -> None:
                 if model.require_backward_grad_sync:  # the plugin counts whole gradients
-                    traffic.add_ring_bytes(-saved_bytes)
+                    traffic.ring_bytes -= saved_bytes
 
             params[0].register_post_accumulate_grad_hook(correct_traffic)
 
