@@ -2,7 +2,6 @@
 # make test   lint, types and the quick tests; those that need a missing program are skipped, and listed
 # make test-all   everything that is checked before a change lands
 # make python313   the tests of torchft and Decent-DP, which need python3.13; part of test-all
-# make python315   the quick tests and those of the startup hook on python3.15; part of test-all
 # make exhaustive   the further cells of the tests' tables, which test-all leaves out; run it before a release
 # make gpu   the README's uses, all methods, speed and loss on a real GPU; PARTS=... picks some, DEVICE=virtual rehearses
 # make docs   the manual as a searchable site, in build/site; fails on a broken link
@@ -25,8 +24,9 @@ READY  := $(VENV)/ready
 COMPILED := $(VENV)/compiled
 # torchft and Decent-DP have no build for a later Python, so their tests get an environment of their own.
 VENV313 := build/python3.13
-# The newest Python has a startup hook of its own.
-VENV315 := build/python3.15
+# Collecting only their files saves each lane half a minute.
+FILES313 = $(shell grep -rl --include='test_*.py' mark.python313 tests | sort)
+SITE := -c 'import sysconfig; print(sysconfig.get_path("purelib"))'
 # Python compiles the few modules that it imports much sooner than pip compiles all of them.
 INSTALL := -m pip install --quiet --no-compile --constraint constraints.txt --editable
 # Slow tests side by side, more than there are cores: many of them wait for workers.
@@ -36,7 +36,6 @@ LANES  ?= 4
 TIMEOUT := -o faulthandler_timeout=1000 -o faulthandler_exit_on_timeout=true
 PYTEST := $(BIN)/python -m pytest $(TIMEOUT)
 PYTEST313 := $(VENV313)/bin/python -m pytest $(TIMEOUT)
-PYTEST315 := $(VENV315)/bin/python -m pytest $(TIMEOUT)
 # A lane takes whole files, in the order of tests/conftest.py, since the tests of a file share launches.
 BY_FILE := --dist loadfile --no-loadscope-reorder
 IN_LANES = -n $(LANES) $(BY_FILE) --durations 30
@@ -49,7 +48,7 @@ export TOKENIZERS_PARALLELISM ?= false
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: demo docs test test-all exhaustive lint types quick-tests virtual-gpu versions oldest newest clients soak slurm install clean
-.PHONY: gpu oldest-deepspeed transformers4 libraries frameworks python313 python315
+.PHONY: gpu oldest-deepspeed transformers4 libraries frameworks python313
 
 demo: $(BASIC)
 	$(BIN)/hf-decentral demo --output_dir runs/demo --json runs/demo/demo.json $(ARGS)
@@ -74,21 +73,16 @@ test: lint
 # CI sets BARE to a command that hides the optional programs. The tests that need them run afterwards.
 test-all:
 	$(BARE) $(MAKE) --no-print-directory test
-	$(MAKE) --no-print-directory --jobs 2 $(VENV313)/ready $(VENV315)/ready virtual-gpu docs
+	$(MAKE) --no-print-directory --jobs 2 $(VENV313)/ready virtual-gpu docs
 	$(PYTEST) $(IN_LANES) -m "(slow or needs) and not (exhaustive or python313)" $(ARGS)
-	$(MAKE) --no-print-directory python313 python315
+	$(MAKE) --no-print-directory python313
 
 python313: $(VENV313)/ready
-	$(PYTEST313) $(IN_LANES) -m "python313 and not exhaustive" $(ARGS)
-
-python315: $(VENV315)/ready
-	$(PYTEST315) $(QUICK) $(ARGS)
-	$(PYTEST315) -n 2 $(BY_FILE) -m "slow and not (exhaustive or python313)" \
-		tests/script_patches/test_startup.py tests/script_patches/test_installs.py $(ARGS)
+	$(PYTEST313) $(IN_LANES) -m "python313 and not exhaustive" $(FILES313) $(ARGS)
 
 exhaustive: virtual-gpu $(COMPILED) $(VENV313)/ready
 	$(PYTEST) $(IN_LANES) -m "exhaustive and not (alone or python313)" $(ARGS)
-	$(PYTEST313) $(IN_LANES) -m "exhaustive and python313" $(ARGS)
+	$(PYTEST313) $(IN_LANES) -m "exhaustive and python313" $(FILES313) $(ARGS)
 	$(PYTEST) -m alone $(shell grep -rl --include='test_*.py' pytest.mark.alone tests)
 
 lint: install
@@ -114,7 +108,6 @@ virtual-gpu: install
 RANGES = $(shell grep -oE '"(accelerate|torch|transformers)>=[^"]+"' pyproject.toml)
 TESTS ?= tests/trainer tests/plugin tests/sync/handlers tests/sync/transport tests/utils/test_patch_list.py \
 	tests/compat/test_old_states.py tests/optimizers/test_accum_kernel.py tests/optimizers/check_triton_kernel.py
-SITE  := -c 'import sysconfig; print(sysconfig.get_path("purelib"))'
 BASE = $(BIN)
 # TRL installs the newest kernels, with which an old transformers cannot be imported.
 OLD_KERNELS := 'kernels<0.13'
@@ -190,10 +183,13 @@ $(READY): pyproject.toml constraints.txt
 	$(BIN)/python $(INSTALL) '.[test]'
 	touch $(BASIC) $(READY)
 
-build/python%/ready: pyproject.toml constraints.txt
-	PYENV_VERSION=$* python$* -m venv $(@D)
+# NVIDIA's libraries are half of an environment and the same for every Python, so this one links to their files.
+$(VENV313)/ready: $(READY)
+	rm -rf $(@D)
+	PYENV_VERSION=3.13 python3.13 -m venv $(@D)
+	-cp -al "$$($(BIN)/python $(SITE))"/nvidia* "$$($(@D)/bin/python $(SITE))"
 	$(@D)/bin/python $(INSTALL) '.[test]'
-	$(@D)/bin/python -m pytest --collect-only -qq > $@.log 2>&1 || { cat $@.log; false; }
+	$(PYTEST313) --collect-only -qq $(FILES313) > $@.log 2>&1 || { cat $@.log; false; }
 	touch $@
 
 clean:

@@ -47,10 +47,6 @@ jobs:
             3.13
             3.15
 
-      - uses: actions/setup-python@v5
-        with:
-          python-version-file: .python-version
-
       - name: Make room on the disk
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
 
