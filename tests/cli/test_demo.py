@@ -82,6 +82,7 @@ def finished(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return output
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_all_runs_are_reported_with_the_same_keys(finished: Path):
     runs = json.loads((finished / "demo.json").read_text())["runs"]
@@ -154,11 +155,13 @@ def test_the_verdict_compares_finished_runs():
     ]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_the_picture_is_one(finished: Path):
     assert (finished / "demo.png").read_bytes().startswith(b"\x89PNG")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_the_models_load(finished: Path):
     from transformers import GPT2LMHeadModel
@@ -167,6 +170,7 @@ def test_the_models_load(finished: Path):
         assert GPT2LMHeadModel.from_pretrained(finished / topology / "model").num_parameters() > 0
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_report_reads_the_same_runs(finished: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     folders = [finished / topology for topology in FOLDERS]
@@ -190,6 +194,7 @@ def test_a_run_that_fails_is_reported_with_its_own_words(tmp_path: Path):
     assert "Traceback" not in output.stderr
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_ctrl_c_leaves_no_process_behind(tmp_path: Path):
     more = ("--steps", "100000", "--workers", "2", "--output-dir", str(tmp_path))

@@ -135,6 +135,7 @@ def _check_the_world_with_a_late_rank(rank, store):
     return began, time.time()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_no_rank_closes_the_default_group_before_the_others_have_it(tmp_path):
     store = (tmp_path / "store").as_uri()
@@ -194,6 +195,7 @@ def test_an_unknown_interface():
     assert only(doctor.check_host_name({"GLOO_SOCKET_IFNAME": "lo"})).status == "ok"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_an_exchange_that_cannot_work(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(doctor.sys, "executable", PYTHON)

@@ -25,7 +25,7 @@ JOBS = {
 }
 
 
-@pytest.mark.ci_cells("one worker", "a schedule", "sharded gossip")
+@pytest.mark.ci_cells("a schedule")
 @needs_namespaces
 @needs_fsdp_on_cpus
 @pytest.mark.processes

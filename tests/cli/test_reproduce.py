@@ -251,6 +251,7 @@ def test_without_iproute2_the_runs_fall_back_to_loopback(monkeypatch):
     assert "takes stream(10, 2)" in reproduce("gpt2 --link 200mbit --variants allreduce,gossip --dry-run")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.quick
 @pytest.mark.processes
@@ -281,6 +282,7 @@ def test_an_edited_recipe_from_init_is_not_ignored_silently():
     assert "is not used" not in reproduce(f"gpt2 --dry-run --recipe {recipe}")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_a_failure_does_not_quote_an_earlier_attempt():
     log = Path("log.txt")
@@ -333,6 +335,7 @@ def test_a_run_of_an_earlier_release_is_resumed_with_a_note(caplog):
     assert "--resume" in reproduce(same) and "holds a run of hf-decentral 0.1.0" in caplog.text
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_a_diverged_variant_fails_the_command_and_leaves_the_others_their_report():
     command = "gpt2 --workers 2 --steps 3 --variants aer,allreduce --output-dir out --set aer:lr=1e10 -- "

@@ -98,6 +98,7 @@ def test_a_detached_run_is_watched_and_collected_by_its_id(machines, tmp_path):
     assert "absent" in run(machines, "logs absent", 2)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("flags", [f"{LAUNCH} --detach", "--setup"])
 def test_stop_saves_and_downloads_and_can_be_repeated(machines, flags):
     machines.rent_with_own_homes()
@@ -119,6 +120,7 @@ def test_stop_saves_and_downloads_and_can_be_repeated(machines, flags):
     assert [stored.has_ended_cleanly for stored in StoredRun.list_in(str(machines.folders[1]))] == [True]
 
 
+@pytest.mark.exhaustive
 def test_the_time_limit_stops_the_run_and_the_machine_stops_itself_while_the_laptop_is_off(
     machines, tmp_path
 ):

@@ -102,7 +102,7 @@ def test_a_shapers_burst_does_not_count_as_a_slow_links_bandwidth(tmp_path):
     assert 0 < seen["upload"] < 600e3 and 0 < seen["download"] < 600e3, output
 
 
-@pytest.mark.ci_cells("--tunnel")
+@pytest.mark.exhaustive
 @on_machines
 @pytest.mark.parametrize("route", ["--tunnel", "--no-tunnel"])
 def test_loss_is_measured_and_every_connection_carries_its_share(tmp_path, route):
@@ -116,6 +116,7 @@ def test_loss_is_measured_and_every_connection_carries_its_share(tmp_path, route
     assert seen["compresses"] and seen["sparse_bytes"] < 400_000  # of 4 MB
 
 
+@pytest.mark.exhaustive
 @on_machines
 def test_logins_stop_when_the_machine_refuses_one(tmp_path):
     with Machines(tmp_path, 2, "20mbit") as machines:

@@ -28,6 +28,7 @@ def read_model(machines, folder="runs/a"):
     return (machines.folders[0] / folder / "model.safetensors").read_bytes()
 
 
+@pytest.mark.exhaustive
 def test_two_rented_machines_train_without_home_and_the_same_command_returns_to_them(tmp_path, monkeypatch):
     monkeypatch.setenv("MY_TOKEN", TOKEN)
     with Machines(tmp_path, 3, "50mbit") as machines:

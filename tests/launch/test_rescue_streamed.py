@@ -66,6 +66,7 @@ def kill_other_and_read(machines, first, other):
     return step, runs.weights(runs.GPT2LMHeadModel.from_pretrained(folder))
 
 
+@pytest.mark.exhaustive
 def test_a_machine_fails_in_an_evaluation_a_step_and_the_catch_up_and_the_other_ends_alone(tmp_path):
     with Machines(tmp_path, rate="150kbit") as two:  # auto takes the stream even where steps are slow
         alpha, beta = two.folders
@@ -111,6 +112,7 @@ def test_the_last_regular_checkpoint_is_offered_where_sending_the_rescued_one_ta
     assert f"name out/checkpoint-{step} instead" in first.output
 
 
+@pytest.mark.exhaustive
 def test_a_node_saves_whole_local_weights_and_moments_when_the_other_fails_in_an_evaluation(tmp_path):
     with Machines(tmp_path) as two:
         alpha, beta = two.folders

@@ -44,6 +44,7 @@ def run(two, line, verb="launch", status=0, **variables):
     return started.output
 
 
+@pytest.mark.exhaustive
 def test_far_files_come_home_and_the_last_line_says_whether_all_have(two, tmp_path):
     (home, far), (server,) = two.folders, two.rent_with_own_homes()
     (home / "after.py").write_text(WRITES)

@@ -266,6 +266,7 @@ def list_code(packages):
     return sorted(name for name in wheel.namelist() if "dist-info" not in name)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_an_editable_package_is_sent_whole_but_for_its_credentials(project, tmp_path, monkeypatch):
     files = dict.fromkeys(["mine/__init__.py", "mine/secrets.yaml", "second/__init__.py"], "")
@@ -278,6 +279,7 @@ def test_an_editable_package_is_sent_whole_but_for_its_credentials(project, tmp_
     assert list_code(InstalledPackages(folder=WorkingFolder([secret]))) == sorted(files)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_an_editable_working_folder_is_imported_from_its_copy(project, tmp_path, monkeypatch):
     install_editable(tmp_path, monkeypatch, tmp_path / "project/src", {"mine/__init__.py": "print(__file__)"})
@@ -289,6 +291,7 @@ def test_an_editable_working_folder_is_imported_from_its_copy(project, tmp_path,
     assert found == f"{far}/src/mine/__init__.py\n"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_a_package_without_a_recorded_origin_is_not_taken_from_the_index(tmp_path, monkeypatch):
     (info := tmp_path / "mine.egg-info").mkdir()

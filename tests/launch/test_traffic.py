@@ -82,7 +82,7 @@ open("carried.json", "w").write(json.dumps(carried))
 BOTH = {"quantized gradients", "gossip"}
 
 
-@pytest.mark.ci_cells("elastic")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("flags", "kinds"),
     [

@@ -43,6 +43,7 @@ while not os.path.exists("finish"):
 """
 
 
+@pytest.mark.exhaustive
 def test_three_machines_of_two_workers_train_in_every_mode_and_listen_only_on_loopback(tmp_path):
     with Machines(tmp_path, 3, "50mbit") as machines:
         machines.write("modes.py", EVERY_MODE)
@@ -65,6 +66,7 @@ def count_tunnel_connections(machines):
     return names.count("cat")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.python313
 def test_a_lost_machine_is_dialled_again_although_its_sshd_still_holds_the_ports(tmp_path):
     with Machines(tmp_path, 2, "20mbit") as machines:
@@ -86,6 +88,7 @@ def test_a_lost_machine_is_dialled_again_although_its_sshd_still_holds_the_ports
         assert first.end() == 0 and first.output.count("slot 0 of 2 runs") == 1, first.output
 
 
+@pytest.mark.exhaustive
 @pytest.mark.python313
 def test_a_machine_that_is_lost_during_the_logins_returns_with_all_its_connections(tmp_path):
     logins, held = tmp_path / "logins", tmp_path / "held"
@@ -123,6 +126,7 @@ def test_an_outage_is_named_and_waited_for(tmp_path):
         assert first.end() == 143 and (machines.folders[1] / "saved1").read_text() == "[15]"
 
 
+@pytest.mark.exhaustive
 def test_an_sshd_that_does_not_fit_and_a_taken_port_are_named(tmp_path):
     with Machines(tmp_path) as machines:
         machines.write("records.py", RECORDS)
@@ -142,6 +146,7 @@ def test_an_sshd_that_does_not_fit_and_a_taken_port_are_named(tmp_path):
         assert first.end() == 2 and f"29400 is taken on {machines.address(1)}" in first.output, first.output
 
 
+@pytest.mark.exhaustive
 @pytest.mark.python313
 def test_an_elastic_run_ends_if_it_cannot_start_without_a_machine_that_has_given_up(tmp_path):
     with Machines(tmp_path, 2, "20mbit") as machines:

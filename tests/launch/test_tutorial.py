@@ -18,6 +18,7 @@ pytestmark = [needs_namespaces, needs_sshd, pytest.mark.processes, pytest.mark.p
 ROOT = Path(__file__).parents[2]
 
 
+@pytest.mark.exhaustive
 def test_lora_trains_through_a_cut_link_to_the_adapter_of_one_process(tmp_path):
     page = (ROOT / "docs/rented/two_machines.md").read_text().replace("\\\n    ", "")
     command = r"^hf-decentral launch --setup --ssh \S+ (.*--elastic) lora.py (.*)$"

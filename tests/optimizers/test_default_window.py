@@ -102,6 +102,7 @@ def train_on_six_processes(rank, folder):
     return windows | {"the script's own": own.optimizer.param_groups[0]["accum"]}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_a_trainer_counts_the_workers_that_gossip_and_a_resumed_run_keeps_its_window(tmp_path):
     expected = {name: window for name, (_, window) in TRAININGS.items()} | {"the script's own": 6}

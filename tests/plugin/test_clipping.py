@@ -154,6 +154,7 @@ def learn_beliefs(rank, folder):
     return trainer, (loop(), loop(start=145)), loop(is_papers_rule=True)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_a_classifier_with_one_sample_on_each_worker_is_not_overconfident_and_resumes_exactly(tmp_path):
     [(trainer, loop, by_own_norms)] = set(run(4, learn_beliefs, str(tmp_path)))

@@ -101,7 +101,7 @@ def test_the_guide_trains_on_two_nodes_of_two_workers(tmp_path):
     assert all(first[name].equal(second[name]) for name in first)
 
 
-@pytest.mark.ci_cells("ddp")
+@pytest.mark.exhaustive
 @needs_namespaces
 @needs_fsdp_on_cpus
 @pytest.mark.processes
@@ -120,7 +120,7 @@ def test_gradient_compression_keeps_the_optimizer_and_chooses_a_format(tmp_path,
     assert (machines.folders[0] / "runs/mine/model.safetensors").is_file()
 
 
-@pytest.mark.ci_cells("deepspeed")
+@pytest.mark.exhaustive
 @needs_namespaces
 @needs_fsdp_on_cpus
 @pytest.mark.processes

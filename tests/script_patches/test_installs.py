@@ -32,7 +32,7 @@ def test_the_editable_install_of_these_tests(tmp_path):
     assert started_as(sys.executable, tmp_path) == "-m hf_decentral.run train.py"
 
 
-@pytest.mark.ci_cells("wheel", "packed*")
+@pytest.mark.ci_cells("wheel")
 @pytest.mark.parametrize(
     "make_source",
     [lambda _: ROOT, lambda _: f"git+{ROOT.as_uri()}", pack_as_setup_does],

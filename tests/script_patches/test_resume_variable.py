@@ -107,6 +107,7 @@ def test_an_unrelated_program_imports_nothing_of_ours(tmp_path):
     assert json.loads(ended.stdout) == ["hf_decentral_startup"] and not ended.stderr
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_a_stock_script_resumes_and_a_hidden_training_is_refused(tmp_path):
     (tmp_path / "training.py").write_text(TRAINING)

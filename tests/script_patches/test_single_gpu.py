@@ -154,6 +154,7 @@ def two(tmp_path_factory):
     return result
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 class TestTwoWorkers:
     @pytest.mark.processes
@@ -251,6 +252,7 @@ if trainer.is_world_process_zero():
 """
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_launches_draw_different_folders_and_a_resume_draws_as_its_first_launch(tmp_path):
     def launch(workers=1, **variables):

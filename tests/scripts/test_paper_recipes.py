@@ -123,6 +123,7 @@ def test_prepare_only_leaves_no_work_and_does_not_touch_a_saved_dataset(translat
     assert stat_files(tmp_path) == prepared
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_scores_over_time_survive_a_resume_and_do_not_change_the_training(tmp_path):
     rows = [{"en": f"Key {k}.", "fr": "oui " * 7} for k in range(40)]  # so easy that a few steps score

@@ -66,6 +66,7 @@ def test_the_remaining_host_continues_from_the_step_of_the_signal(tmp_path):
     assert read_manifest(output / "checkpoints" / f"step_{last:08d}")["workers"] == 1
 
 
+@pytest.mark.exhaustive
 def test_gossip_stops_before_a_due_validation_and_one_worker_resumes_from_the_mean(tmp_path):
     output, flags = tmp_path / "out", ("--topology=ring", "--global_batch_size=4", "--max_steps=100000")
     stopped = 0

@@ -28,6 +28,7 @@ def refused(output: Path, *arguments: str) -> str:
     return text
 
 
+@pytest.mark.ci_cells("ring")
 @pytest.mark.parametrize(
     "flags", [["--topology=ring", "--optim=accumadam"], ["--topology=allreduce"]], ids=["ring", "allreduce"]
 )
@@ -134,6 +135,7 @@ def test_bad_data_gives_a_short_error(tmp_path: Path) -> None:
     assert "adam" in refused(tmp_path / "o4", "--optim=acumadam").lower()
 
 
+@pytest.mark.exhaustive
 def test_what_cannot_be_done_after_training_is_refused_before(tmp_path: Path) -> None:
     output = refused(tmp_path / "o1", "--average_last=2")  # and no checkpoints are saved
     assert "--save_strategy no" in output and "Traceback" not in output

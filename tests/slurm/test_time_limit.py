@@ -11,6 +11,7 @@ from tests.slurm.saving_loop import LOOP, SAVING
 pytestmark = pytest.mark.processes
 
 
+@pytest.mark.exhaustive
 @needs_slurm
 @pytest.mark.timeout(900)
 def test_a_script_saves_is_requeued_and_ends_as_an_unbroken_run(tmp_path):

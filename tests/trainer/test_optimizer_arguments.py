@@ -322,6 +322,7 @@ def search(rank, folder):
     return steps, trainer.plugin.report.optimizer, train(trainer)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_all_workers_run_and_prune_the_trials_of_a_search(tmp_path):
     pytest.importorskip("optuna")

@@ -184,6 +184,7 @@ def check_refused_optimizers(folder):
         runs.train(folder, job, settings, optim=advised, max_steps=1)
 
 
+@pytest.mark.exhaustive
 def test_fsdp_jobs_behave_as_the_stock_ones(tmp_path, subtests):
     cases = [
         *((check_unused_parameters, version) for version in (1, 2)),

@@ -117,6 +117,7 @@ def check_packs_change_nothing(results, folder, forms_packs):
     assert sizes and sizes == read_tensor_file_sizes(folder / "single")
 
 
+@pytest.mark.exhaustive
 @needs_fsdp_on_cpus
 @both_parts
 def test_two_nodes_end_with_the_same_bits(in_ci, tmp_path, subtests):

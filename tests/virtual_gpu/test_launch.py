@@ -79,6 +79,7 @@ def test_planted_faults_are_caught(python):
     assert ended.stdout.count("caught 14 faults") == 2 and MARK in ended.stderr, ended.stderr
 
 
+@pytest.mark.exhaustive
 @needs_namespaces
 @needs_sshd
 def test_one_and_two_gpus_train_alike_directly_and_through_ssh(machines):
@@ -103,6 +104,7 @@ def test_one_and_two_gpus_train_alike_directly_and_through_ssh(machines):
     assert not torch.equal(read_equal_weights(machines), direct)
 
 
+@pytest.mark.exhaustive
 @needs_namespaces
 @needs_sshd
 def test_all_collectives_and_methods_work_through_ssh_until_a_machine_is_lost(machines):
@@ -147,7 +149,7 @@ def launch_same_batch(python, folder, workers, script, argument, gpus):
     return output
 
 
-@pytest.mark.ci_cells("2-loss")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("workers", "place"), [(1, "loss"), (2, "loss"), (2, "callback")])
 def test_under_same_batch_spare_gpus_late_indices_and_old_random_states_work(
     workers, place, python, tmp_path
@@ -157,7 +159,7 @@ def test_under_same_batch_spare_gpus_late_indices_and_old_random_states_work(
         assert f"worker {rank} has GPU {3 - rank} and {3 - workers}" in output
 
 
-@pytest.mark.ci_cells("for_one_gpu")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("habit", ["for_one_gpu", "by_rank"])
 def test_under_same_batch_every_name_of_a_gpu_means_the_workers(habit, python, tmp_path):
     output = launch_same_batch(python, tmp_path, 2, "device_names.py", habit, "3,2")
@@ -180,6 +182,7 @@ def test_no_bucket_stalls_the_backward_pass_whichever_stream_nccls_futures_block
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
 
 
+@pytest.mark.exhaustive
 def test_gpt2_s_steps_wait_for_no_gpu_and_its_baseline_is_torch_s_ddp(python, tmp_path):
     ended = run_on_two_gpus(python, "pretraining.py", tmp_path)
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
@@ -191,6 +194,7 @@ def test_translation_s_updates_wait_for_no_gpu_and_its_baseline_is_torch_s_ddp(p
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
 
 
+@pytest.mark.exhaustive
 def test_a_bf16_adapter_uses_the_idle_link_with_solver_handles_from_before_step_1(python):
     ended = run_on_two_gpus(python, "adapter.py")
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
@@ -201,6 +205,7 @@ def test_accumadam_averages_in_its_step_and_survives_an_overflow(python):
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
 
 
+@pytest.mark.exhaustive
 def test_packs_take_only_their_scratch_space_and_ddp_nodes_can_read_them(python, tmp_path):
     ended = run_on_gpus(4, python, "packs.py", tmp_path)
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
@@ -218,12 +223,13 @@ def test_regrouping_keeps_ddps_steps_and_needs_free_memory(python, tmp_path):
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
 
 
+@pytest.mark.exhaustive
 def test_residuals_and_queued_chunks_take_little_gpu_memory(python):
     ended = run_on_two_gpus(python, "memory.py")
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
 
 
-@pytest.mark.ci_cells("2:4")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("case", ["1:4", "2:4", "1:256", "2:256"])
 def test_a_trainer_keeps_its_residuals_on_a_gpu_that_just_holds_the_stock_job(case, python, tmp_path):
     pytest.importorskip("triton")
@@ -250,6 +256,7 @@ def test_streamed_gossip_takes_little_gpu_memory_and_no_host_wait(python, machin
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
 
 
+@pytest.mark.exhaustive
 @both_parts
 def test_no_library_waits_for_the_device_while_messages_are_in_flight(in_ci, python, tmp_path):
     table = map(":".join, product(("ddp", "fsdp", "zero2", "zero3"), ("plain", "stream", "split")))
@@ -270,6 +277,7 @@ def test_zero_3_takes_the_manuals_memory_and_split_no_more_than_the_stream(pytho
     assert 26 <= stream <= 27 and split <= 1.05 * stream, (stream, split)
 
 
+@pytest.mark.exhaustive
 def test_unequal_nodes_train_after_the_script_has_bound_its_gpu(python, tmp_path):
     ended = run_on_gpus(3, python, "bound_device.py", tmp_path)
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
@@ -287,7 +295,7 @@ def test_gossip_between_ddp_nodes_takes_the_manuals_memory(node_size, python, tm
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
 
 
-@pytest.mark.ci_cells("--tunnel-*")
+@pytest.mark.exhaustive
 @needs_namespaces
 @needs_sshd
 @pytest.mark.parametrize(("route", "gpus"), [("", "0"), ("--tunnel", "0,1")])
@@ -311,6 +319,7 @@ def test_nccl_connects_at_the_start_is_timed_on_a_ring_and_gets_every_message(py
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
 
 
+@pytest.mark.exhaustive
 @needs_namespaces
 def test_between_distant_machines_no_method_queues_its_messages_in_nccl(python, tmp_path, capfd):
     command = [str(python), str(HERE / "waiting_nccl.py"), str(tmp_path), "send_far"]
@@ -319,11 +328,13 @@ def test_between_distant_machines_no_method_queues_its_messages_in_nccl(python, 
     assert MARK not in capfd.readouterr().err
 
 
+@pytest.mark.exhaustive
 def test_gloo_sends_only_between_distant_machines_and_only_many_chunks_in_flight(python, tmp_path):
     ended = run_on_gpus(4, python, "waiting_nccl.py", tmp_path, "choose_routes")
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
 
 
+@pytest.mark.exhaustive
 def test_doctor_reports_on_one_shared_gpu_despite_an_error_and_a_hang(python, tmp_path):
     file = tmp_path / "report.json"
     ended = subprocess.run(
@@ -348,6 +359,7 @@ def test_doctor_reports_on_one_shared_gpu_despite_an_error_and_a_hang(python, tm
     assert whole["distance"] > 0 and whole["peak_mib"] > 1.2  # 16 bytes for each of 80,000 parameters
 
 
+@pytest.mark.exhaustive
 @needs_namespaces
 def test_make_gpu_rehearses_each_part_and_writes_its_results(python, tmp_path):
     expected = {

@@ -77,6 +77,7 @@ def follow_link(rank, folder, hosts):
     return runs.weights(whole.model), runs.weights(resumed.model), torch.cat(moments)
 
 
+@pytest.mark.ci_cells("1,1")
 @pytest.mark.parametrize("hosts", ["1,1", "2,2"])
 def test_a_run_leaves_and_rejoins_the_stock_job_and_ends_at_its_loss(tmp_path, hosts):
     first, *others = run(sum(map(int, hosts.split(","))), follow_link, str(tmp_path), hosts)

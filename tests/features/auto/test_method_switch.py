@@ -115,6 +115,7 @@ def stream_and_resume(rank, folder, hosts):
     return runs.weights(whole.model), runs.weights(faster.model)
 
 
+@pytest.mark.ci_cells("1,1")
 @pytest.mark.parametrize("hosts", ["1,1", "2,2"])
 def test_a_trainer_turns_to_the_stream_resumes_it_exactly_and_leaves_it_on_a_fast_link(tmp_path, hosts):
     first, *others = run(sum(map(int, hosts.split(","))), stream_and_resume, str(tmp_path), hosts)
@@ -218,6 +219,7 @@ def switch_late(rank):
     return float(optimizer.state[model.weight]["exp_avg_sq"].mean())
 
 
+@pytest.mark.exhaustive
 def test_a_late_switch_fits_adams_second_moment_to_the_noise_of_one_machine():
     assert all(0.9 < square < 1.1 for square in run(3, switch_late))
 
@@ -242,6 +244,7 @@ def resume_with_other_conditions(rank, folder):
     assert is_stream(train(SLOW, "after aer", "aer", steps=22, method="gossip").averaging)
 
 
+@pytest.mark.exhaustive
 def test_a_resume_chooses_again_for_another_link_or_after_a_named_method(tmp_path):
     run(2, resume_with_other_conditions, str(tmp_path))
     assert read_manifest(tmp_path / "named/checkpoint-10")["chosen_for"] is None

@@ -512,6 +512,7 @@ accelerator.end_training()
 """
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("place", ["environment", "launch file"])
 def test_a_launched_script(tmp_path: Path, place: str) -> None:
     (tmp_path / "train.py").write_text(_SCRIPT)

@@ -30,6 +30,7 @@ CASES = [
 ]
 
 
+@pytest.mark.exhaustive
 def test_each_kind_of_head_and_every_adapter_gives_ddps_gradient(tmp_path):
     processes.run(2, compare_listed, str(tmp_path), timeout=300)
 

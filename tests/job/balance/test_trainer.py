@@ -277,6 +277,7 @@ def run_scenarios(rank, folder):
     equal_speeds_are_bitwise_stock(rank, folder)
 
 
+@pytest.mark.exhaustive
 def test_balanced_trainers(tmp_path):
     processes.run(2, run_scenarios, str(tmp_path), timeout=280)
 

@@ -156,6 +156,7 @@ def _change_two_machines(rank, root):
     assert torch.equal(weights(train("plain", True, max_steps=3, **best).model), expected)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_a_trainers_machines_are_added_removed_replaced_and_swapped(tmp_path):
     shutil.unpack_archive(RELEASED, tmp_path)

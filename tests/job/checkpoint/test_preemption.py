@@ -79,6 +79,7 @@ def _every_handler(rank, folder):
     assert not {"signals", "preemption"} & {thread.name for thread in threading.enumerate()}
 
 
+@pytest.mark.exhaustive
 def test_every_handler_saves_and_resumes_exactly(tmp_path):
     run(2, _every_handler, str(tmp_path), timeout=400)
 

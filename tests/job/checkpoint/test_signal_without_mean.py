@@ -264,6 +264,7 @@ def _one_worker(rank, root, results):
     assert build("shared").train(True).global_step == STEPS
 
 
+@pytest.mark.exhaustive
 def test_trainers_send_no_weights_resume_exactly_and_give_others_the_mean(tmp_path):
     results = run(2, _trainers, str(tmp_path), timeout=400)[0]
     run(1, _one_worker, str(tmp_path), results)

@@ -46,6 +46,7 @@ def publishers(result):
     return {host["slot"]: host["publishes"] for host in result["finished"]}
 
 
+@pytest.mark.ci_cells("1")
 @pytest.mark.parametrize("processes", [1, 2])
 def test_a_killed_host_returns_with_the_weights_moments_and_schedule_of_the_others(processes):
     result = drill("kill 0@3", "join 0@6", averaging="int4", processes=processes)
@@ -55,6 +56,7 @@ def test_a_killed_host_returns_with_the_weights_moments_and_schedule_of_the_othe
     assert "lost slot 0" in log and "data of slot 0 goes unread" in log and "slot 0 joined" in log
 
 
+@pytest.mark.exhaustive
 def test_gossip_survives_a_host_and_then_the_lighthouse():
     result = drill("kill 0@3", "kill lighthouse@12", topology="ring")
     assert not result["replicas_equal"]

@@ -25,7 +25,7 @@ from tests.plugin.deepspeed import runs
 from tests.plugin.fsdp import jobs as fsdp_jobs
 from tests.versions import needs_fsdp_on_cpus
 
-pytestmark = [pytest.mark.processes, needs_fsdp_on_cpus]
+pytestmark = [pytest.mark.processes, needs_fsdp_on_cpus, pytest.mark.exhaustive]
 AUTO = {"method": "auto", "topology": None, "optim": "adamw_torch"}
 OFF = AUTO | {"method": "off"}
 # The model has 11 kB, so links from 1.8 Mbit/s send it in no time.
@@ -258,7 +258,6 @@ def results(request, tmp_path_factory):
     return runs.run_on_nodes(2, root, select_cases(request, cases))
 
 
-@pytest.mark.ci_cells("FSDP2 on a fast link", "ZeRO-3 too large", "ZeRO-0")
 @pytest.mark.parametrize("name", STOCK_JOBS)
 def test_the_job_stays_the_stock_job_bit_for_bit(results, name):
     for obstacle, weights, stock in results[name]:
@@ -266,13 +265,11 @@ def test_the_job_stays_the_stock_job_bit_for_bit(results, name):
         runs.assert_close(weights, stock)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", ["model_init"])
 def test_a_model_that_is_not_known_in_time_stays_stock(results, name):
     assert all("unknown size" in obstacle for obstacle in results[name])
 
 
-@pytest.mark.ci_cells("ZeRO-3 loop faster")
 @pytest.mark.parametrize("name", CHANGED_LINKS)
 def test_a_resume_follows_a_changed_link(results, name):
     expected = [FAST_LINK if link == FAST else None for link in CHANGED_LINKS[name]["links"]]
@@ -282,7 +279,6 @@ def test_a_resume_follows_a_changed_link(results, name):
         assert resumed[2:] in ((), ([2, 3],))
 
 
-@pytest.mark.ci_cells("stays stock")
 @pytest.mark.parametrize("name", SIMILAR_LINKS)
 def test_a_resume_on_a_similar_link_is_exact(results, name):
     for whole, resumed in results[name]:
@@ -290,13 +286,11 @@ def test_a_resume_on_a_similar_link_is_exact(results, name):
         runs.assert_close(resumed[1], whole[1])
 
 
-@pytest.mark.ci_cells("FSDP2 loop stream", "ZeRO-3 Trainer stream")
 @pytest.mark.parametrize("name", STREAMS)
 def test_a_run_turns_to_the_stream_and_resumes_it_exactly(results, name):
     runs.assert_resumed_exactly(results[name])
 
 
-@pytest.mark.ci_cells("FSDP2", "ZeRO-2")
 @pytest.mark.parametrize("name", RETURNS)
 def test_a_run_returns_from_the_stream_with_equal_nodes(results, name):
     for methods, weights, stock in results[name]:
@@ -305,7 +299,6 @@ def test_a_run_returns_from_the_stream_with_equal_nodes(results, name):
         runs.assert_close(weights, stock, 0.15)  # half of the 30 steps of at most the learning rate
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", LEFT_STREAMS)
 def test_the_stock_job_resumes_from_a_stream(results, name):
     for streamed, resumed in results[name]:
@@ -313,13 +306,11 @@ def test_the_stock_job_resumes_from_a_stream(results, name):
         runs.assert_close(resumed, streamed, 0.05)  # three steps of at most the learning rate, in each run
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", ["engine files"])
 def test_the_nodes_stay_equal_after_a_streams_engine_checkpoint(results, name):
     runs.assert_close(results[name][0], results[name][-1])
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", ["one folder"])
 def test_a_stock_save_replaces_the_checkpoint_of_sharded_nodes(results, name):
     assert not any(results[name])

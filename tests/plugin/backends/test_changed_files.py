@@ -18,7 +18,7 @@ from tests.plugin.deepspeed import runs
 from tests.plugin.deepspeed.runs import INT4, SAVES, STREAM
 from tests.versions import needs_fsdp_on_cpus
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.exhaustive]
 DDP = jobs.UNSHARDED
 WIDTH = 256
 
@@ -142,7 +142,6 @@ def results(request, tmp_path_factory):
     return runs.run_on_nodes(1, root, select_cases(request, CASES, EXHAUSTIVE))
 
 
-@pytest.mark.ci_cells("stream")
 @pytest.mark.parametrize("method", ["stream", "plain"])
 def test_a_checkpoint_has_the_size_that_the_manual_gives(results, method):
     for size, estimate in results[method]:
@@ -162,13 +161,11 @@ def test_zero_follows_an_edit_of_unsharded_moments(results):
     assert "resume from the stock files" in warnings
 
 
-@pytest.mark.ci_cells("unsharded")
 @pytest.mark.parametrize("library", [DDP, "ZeRO-2"])
 def test_a_run_keeps_its_older_rule_after_losing_its_optimizer(results, library):
     assert results[f"{library} rule"] == [{"steps"}] * 2
 
 
-@pytest.mark.ci_cells("worker")
 @pytest.mark.parametrize("kind", ["worker", "owed"])
 def test_one_message_names_the_files_that_can_go_with_the_optimizer(results, kind):
     (warnings, before, after), (other_warnings, _, _) = results[kind]
@@ -182,7 +179,6 @@ def test_deepspeeds_files_in_the_older_format_of_torch_are_read(results):
         runs.assert_close(after, before)
 
 
-@pytest.mark.exhaustive
 @needs_fsdp_on_cpus
 def test_sharded_nodes_of_two_processes_follow_such_changes_too(tmp_path):
     runs.write_model(tmp_path / "model")

@@ -195,9 +195,7 @@ def results(request, tmp_path_factory):
     return runs.run_on_nodes(2, root, select_cases(request, cases, [*further, "FSDP2 exact"]))
 
 
-@pytest.mark.ci_cells(
-    "ZeRO-3-exact", "DDP-exact", "FSDP2-no workers", "FSDP2-only the model", "FSDP2-compressed"
-)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("library", BYTES)
 def test_a_checkpoint_has_the_expected_size_and_no_process_reads_anothers_file(results, library, kind):
@@ -209,33 +207,40 @@ def test_a_checkpoint_has_the_expected_size_and_no_process_reads_anothers_file(r
         assert {name for name in read if rank or name.startswith(("decentral", "rng"))} <= written
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("case", RESUMES)
 def test_a_resume_is_exact(results, case):
     for whole, resumed in results[case]:
         runs.assert_close(resumed, whole)
 
 
+@pytest.mark.exhaustive
 def test_a_full_disk_is_refused_and_costs_no_earlier_checkpoint(results):
     assert results["fill_disk"][0] == ["checkpoint-2"]
 
 
+@pytest.mark.exhaustive
 def test_a_resume_says_what_it_has_lost(results):
     assert "has changed since its save (model.safetensors)" in results["resume_edited_model"][0]
     assert "holds only weights" in results["resume_from_weights"][0]
 
 
+@pytest.mark.exhaustive
 def test_stock_fsdp1_with_the_package_keeps_the_moments_of_gossip(results):
     assert set().union(*results["return_to_stock_fsdp"]) == {4 + 2}  # from the end of the saved window
 
 
+@pytest.mark.exhaustive
 def test_a_folder_that_the_script_moves_has_moments(results):
     assert min(set().union(*results["resume_moved_folder"])) >= runs.STEPS
 
 
+@pytest.mark.exhaustive
 def test_activation_checkpointing_saves_no_frozen_layer(results):
     assert {"lora_" in name for name in results["save_adapter"][0]} == {True}
 
 
+@pytest.mark.exhaustive
 def test_a_node_shares_the_backup_only_of_equal_weights(results):
     assert results["back_up_weights"] == [[([1] * 3, False), ([k] * 3, k > 0)] for k in range(4)]
 

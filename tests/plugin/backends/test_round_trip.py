@@ -128,6 +128,7 @@ def prepare_further_stock_jobs(root):
     return jobs
 
 
+@pytest.mark.exhaustive
 @pytest.mark.timeout(950)
 @both_parts
 def test_a_job_switches_to_two_nodes_and_back(in_ci, tmp_path, subtests):

@@ -14,7 +14,7 @@ from tests.plugin.backends import jobs
 from tests.plugin.deepspeed import runs
 from tests.versions import needs_fsdp_on_cpus
 
-pytestmark = [pytest.mark.processes, needs_fsdp_on_cpus]
+pytestmark = [pytest.mark.processes, needs_fsdp_on_cpus, pytest.mark.exhaustive]
 
 
 def train_on_flat_mesh(folder):
@@ -133,7 +133,6 @@ def results(request, tmp_path_factory):
     return runs.run_on_nodes(2, root, select_cases(request, cases, ["flat"]))
 
 
-@pytest.mark.exhaustive
 def test_a_mesh_that_only_shards_trains_as_no_mesh(results):
     runs.assert_close(*results["flat"][0])
 
@@ -172,7 +171,6 @@ def split_two_processes_as_advised(folder):
     return jobs.train(folder, "ZeRO-2", variables=advised), jobs.train(folder, jobs.UNSHARDED)
 
 
-@pytest.mark.exhaustive
 def test_the_advice_for_zero_on_two_processes_works(tmp_path):
     runs.write_model(tmp_path / "model")
     results = runs.run_on_nodes(1, tmp_path, {"advice": (split_two_processes_as_advised, {})})

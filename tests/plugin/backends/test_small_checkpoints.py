@@ -69,6 +69,7 @@ def export_and_resume_stock_job(folder, job):
     return whole, jobs.train(folder, checkpoint=folder / "export", **stock)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", select(EXPORTS, ["int4"]))
 def test_stock_zero_resumes_from_the_export_of_nodes_with_one_process(name, tmp_path):
     runs.write_model(tmp_path / "model")
@@ -102,6 +103,7 @@ def export_after_looking_ahead(folder, library):
     return seen[1], load_file(folder / "export/model.safetensors"), " ".join(notes), has_offsets
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("library", select([jobs.UNSHARDED, "ZeRO-2"], [jobs.UNSHARDED]))
 def test_an_export_of_split_has_the_optimizers_own_weights_and_no_offsets(library, tmp_path):
     runs.write_model(tmp_path / "model")

@@ -24,7 +24,7 @@ from tests.plugin.deepspeed import runs, scenarios
 from tests.plugin.fsdp import jobs as fsdp_jobs
 from tests.versions import needs_fsdp_on_cpus
 
-pytestmark = [pytest.mark.processes, needs_fsdp_on_cpus]
+pytestmark = [pytest.mark.processes, needs_fsdp_on_cpus, pytest.mark.exhaustive]
 LIBRARIES = [jobs.UNSHARDED, "FSDP2", "ZeRO-2", "ZeRO-3"]
 SPLIT = runs.INT4 | {"averaging": "split"}
 WIDE = SPLIT | {"suffix": "-wide", "learning_rate": 1e-3}  # the usual model is too small to be quantized
@@ -270,13 +270,11 @@ def test_looking_ahead_keeps_an_edit_of_the_master_weights(results, library):
         assert (weight - 0.5).abs().max() < 0.02
 
 
-@pytest.mark.ci_cells("unsharded", "FSDP2", "ZeRO-2")
 @pytest.mark.parametrize("library", LIBRARIES)
 def test_without_quantized_matrices_it_is_all_reduce_that_looks_ahead(results, library):
     runs.assert_close(results[f"unquantized {library}"], results["exact"], 1e-5)
 
 
-@pytest.mark.ci_cells("ZeRO-3")
 @pytest.mark.parametrize("library", LIBRARIES)
 def test_signs_leave_before_a_steps_first_pass_and_the_weights_follow_all_reduce(results, library):
     for events, weights in results[f"trace {library}"]:
@@ -288,7 +286,6 @@ def test_signs_leave_before_a_steps_first_pass_and_the_weights_follow_all_reduce
         assert torch.cosine_similarity(ours - initial, exact - initial, dim=0) > 0.7
 
 
-@pytest.mark.ci_cells("bf16 ZeRO-2", "FSDP1")
 @pytest.mark.parametrize("case", [*(f"bf16 {library}" for library in LIBRARIES), "FSDP1", "four nodes"])
 def test_replicas_stay_equal_and_resume_exactly(results, case):
     runs.assert_resumed_exactly(results[case])
@@ -300,28 +297,24 @@ def test_fsdp_averages_after_backward_unless_a_hook_reads_the_gradients(results)
         runs.assert_close(after[1], during[1])
 
 
-@pytest.mark.exhaustive
 def test_all_nodes_skip_an_overflow_and_resume_exactly(results):
     for counts, weights in results["overflow"]:
         assert counts == (1, 3, 8)
         runs.assert_close(weights, results["overflow"][0][1])
 
 
-@pytest.mark.ci_cells("unsharded")
 @pytest.mark.parametrize("library", LIBRARIES)
 def test_auto_takes_it_on_a_slow_link_and_resumes_exactly(results, library):
     assert {own[:2] for own in results[f"auto {library}"]} == {("split", True)}
     runs.assert_resumed_exactly([own[2:] for own in results[f"auto {library}"]])
 
 
-@pytest.mark.ci_cells("a low beta1*", "a fast link", "a masked gradient")
 @pytest.mark.parametrize("case", WITHOUT_SPLIT)
 def test_auto_does_not_take_it_with(results, case):
     ((chosen, looks_ahead),) = {own[:2] for own in results[case]}
     assert chosen != "split" and not looks_ahead
 
 
-@pytest.mark.ci_cells("unsharded", "FSDP2", "ZeRO-2")
 @pytest.mark.parametrize("library", EVALUATED)
 def test_a_trainer_evaluates_and_saves_the_optimizers_own_weights(results, library):
     """The first gradient is taken before any look-ahead, so a run without one has those weights."""
@@ -334,7 +327,6 @@ def test_a_trainer_evaluates_and_saves_the_optimizers_own_weights(results, libra
         runs.assert_close(last, undisturbed)
 
 
-@pytest.mark.ci_cells("FSDP2")
 @pytest.mark.parametrize("library", LOOPS)
 def test_a_sharded_loop_has_the_optimizers_own_weights_between_steps(results, library):
     for undisturbed, evaluated, resumed in results[f"loop {library}"]:
@@ -344,7 +336,6 @@ def test_a_sharded_loop_has_the_optimizers_own_weights_between_steps(results, li
     runs.assert_close(undisturbed, results[f"loop {LOOPS[0]}"][0][0], 1e-5)
 
 
-@pytest.mark.ci_cells("ZeRO-2")
 @pytest.mark.parametrize("library", LIBRARIES[1:])
 def test_a_sharded_loops_passes_with_and_without_gradients_are_equal(results, library):
     assert all(differences == [0, 0, 0] for differences in results[f"passes {library}"])

@@ -155,6 +155,7 @@ def _elastic_host(rank, store, folder, differing):
     return trainer.state.global_step, seen.text
 
 
+@pytest.mark.exhaustive
 @pytest.mark.python313
 @pytest.mark.processes
 @pytest.mark.parametrize(("differing", "steps"), [("beta", 2), ("adam_beta2", 0)])

@@ -107,6 +107,7 @@ def _weights_in_shards(rank):
             assert round(seen.sent / BASE_BYTES, 1) == (rank % 2 == 0), (settings, seen.sent)
 
 
+@pytest.mark.exhaustive
 def test_sharded_workers_send_only_the_weights_that_differ():
     run(4, _weights_in_shards, timeout=60)
 
@@ -172,6 +173,7 @@ def _data_in_loops(rank):
             assert not balances or plugin.handler.state.shares.is_balanced != changed
 
 
+@pytest.mark.exhaustive
 def test_loops_refuse_other_data_whenever_the_loader_is_prepared():
     run(2, _data_in_loops)
 
@@ -237,6 +239,7 @@ def _loop_on_unequal_shards(rank):
     return "may change the result: the scheduler's T_max is 4 on rented" in seen.text
 
 
+@pytest.mark.exhaustive
 def test_a_schedule_may_follow_the_size_of_a_shard():
     assert run(2, _loop_on_unequal_shards) == [True, False]
 

@@ -120,6 +120,7 @@ def resume_other_methods(rank, folder, cells):
         assert torch.equal(again.train(3).finish(), final), (name, hosts)
 
 
+@pytest.mark.exhaustive
 @both_parts
 def test_other_methods_resume(in_ci, tmp_path):
     cells = [cell for cell in product(OTHER_METHODS, ("2,2", "3,1")) if (cell in RESUMED_IN_CI) == in_ci]
@@ -390,6 +391,9 @@ def call(rank, function, folder):
     return function(folder)
 
 
+@pytest.mark.ci_cells(
+    "check_oracle", "check_different_numbers_of_backward_passes", "check_a_collective_on_either*"
+)
 @pytest.mark.parametrize("check", [f for name, f in list(globals().items()) if name.startswith("check_")])
 def test_a_loop_on_equal_and_unequal_nodes(check, tmp_path):
     run(4, call, check, str(tmp_path / "saved"))

@@ -10,7 +10,7 @@ from tests.plugin.deepspeed import runs, scenarios, unmodified
 from tests.plugin.deepspeed.runs import INT4, OFFLOAD, STREAM, assert_close, assert_resumed_exactly
 from tests.versions import needs_exact_losses
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.exhaustive]
 STAGES = {f"stage {stage}": (runs.train_and_resume, {"stage": stage}) for stage in (1, 2, 3)}
 RESUMED = {
     "stream": (runs.train_and_resume, {"stage": 3, "bf16": True, **STREAM}),
@@ -72,12 +72,10 @@ def test_accumadam_replaces_the_optimizer_that_a_loop_leaves_to_the_config(pairs
         torch.testing.assert_close(result["dummy"], result["own"], rtol=0, atol=0)
 
 
-@pytest.mark.exhaustive
 def test_three_nodes_stream_through_owners_and_resume_bitwise(triples):
     assert_resumed_exactly(triples["three nodes"])
 
 
-@pytest.mark.ci_cells("stage 1-pairs", "stage 3-pairs")
 @pytest.mark.parametrize("nodes", ["pairs", "triples"])
 @pytest.mark.parametrize("stage", STAGES)
 def test_nodes_train_as_two_unsharded_workers_and_resume_bitwise(unsharded, request, nodes, stage):
@@ -86,7 +84,6 @@ def test_nodes_train_as_two_unsharded_workers_and_resume_bitwise(unsharded, requ
     assert_resumed_exactly(results)
 
 
-@pytest.mark.ci_cells("int4", "loop")
 @pytest.mark.parametrize("name", RESUMED)
 def test_other_methods_resume_bitwise(pairs, name):
     assert_resumed_exactly(pairs[name])
@@ -109,7 +106,6 @@ def test_the_codecs_get_rows(pairs, unsharded):
     assert sum(pairs["stream bytes"][:2]) == pytest.approx(unsharded["stream bytes"], rel=0.1)
 
 
-@pytest.mark.exhaustive
 def test_a_checkpoint_does_not_grow_with_the_processes(pairs, triples, root):
     def count_elements(size):
         states = map(torch.load, (root / f"stage 2 on {size}").glob("checkpoint-2/decentral_worker_*"))
@@ -147,7 +143,6 @@ def test_a_partitioned_teacher_is_averaged(pairs):
         assert not torch.equal(inside[0], before[0])
 
 
-@pytest.mark.ci_cells("3")
 @pytest.mark.parametrize("stage", [2, 3])
 def test_an_error_inside_the_mean_leaves_the_training_unchanged(pairs, stage):
     for interrupted, plain in pairs[f"error {stage}"]:
@@ -176,7 +171,6 @@ def test_all_processes_refuse_before_the_model_loads(pairs):
     assert pairs["refusals"] == [None] * 4
 
 
-@pytest.mark.exhaustive
 @needs_exact_losses
 def test_stock_deepspeed_still_trains_as_ddp(pairs, unsharded):
     assert_close(pairs["stock"][0], unsharded["allreduce"], 1e-5)

@@ -169,6 +169,7 @@ def train_in_eight_bits(rank, folder):
     assert train(runs.model(), "all weights")[1] == {False}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_an_adapter_looks_ahead_under_8_bit_adamw_and_resumes_exactly(tmp_path):
     run(2, train_in_eight_bits, tmp_path)
@@ -187,6 +188,7 @@ def train_sharded(rank):
     return join_trained(model)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_auto_sends_the_shards_of_fsdp2_below_four_bits():
     first, *others = run(4, train_sharded)
@@ -285,6 +287,7 @@ def test_the_report_has_a_step_ratio_only_for_a_measured_optimizer(tmp_path):
     assert "times as fast as plain DDP" in unmeasured and "same loss" not in unmeasured
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_auto_goes_below_four_bits_only_where_that_was_measured_and_pays(tmp_path):
     run(2, choose_and_resume, str(tmp_path))
@@ -309,6 +312,7 @@ def train_named_format_under_a_lighthouse(rank, store, folder):
     return join_trained(trainer.model)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.python313
 @pytest.mark.processes
 def test_elastic_hosts_can_be_told_to_send_twice(tmp_path):

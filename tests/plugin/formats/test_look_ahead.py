@@ -208,6 +208,7 @@ def check_all(rank, folder):
     return weights
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_every_front_end_looks_ahead_as_the_setting_says(tmp_path):
     assert torch.equal(*run(2, check_all, str(tmp_path)))

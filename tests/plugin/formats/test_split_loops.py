@@ -19,7 +19,7 @@ from hf_decentral.sync.allreduce.look_ahead import OFFSET, LookAhead
 from tests.features.auto.links import measured_link
 from tests.plugin.deepspeed import runs
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.exhaustive]
 
 
 class LanguageModel(PreTrainedModel, GenerationMixin):

@@ -21,7 +21,7 @@ from tests.trainer import runs
 from tests.trainer.sharded_runs import weights
 from tests.versions import needs_fsdp_on_cpus
 
-pytestmark = [pytest.mark.processes, needs_fsdp_on_cpus]
+pytestmark = [pytest.mark.processes, needs_fsdp_on_cpus, pytest.mark.exhaustive]
 ORDERS = ("together", "model first", "optimizer built early", "optimizer unprepared")
 
 

@@ -174,6 +174,7 @@ def _call(rank, function, *args):
     function(rank, *args)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_loops_on_two_machines(tmp_path):
     cases = {

@@ -380,6 +380,7 @@ def check_elastic_contract(rank, store, folder, name):
     store.wait(["0 ended", "1 ended"])
 
 
+@pytest.mark.ci_cells("gossip")
 @pytest.mark.python313
 @pytest.mark.parametrize("name", ELASTIC)
 def test_contract_with_a_lighthouse(tmp_path, name):

@@ -72,6 +72,7 @@ def test_time_only_reports_no_memory(tmp_path: Path):
         run("bench", ["--memory", "--time-only"])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.python313
 @pytest.mark.processes
 def test_on_loopback_with_everything(tmp_path: Path):

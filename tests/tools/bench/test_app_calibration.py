@@ -49,6 +49,7 @@ def calibrated(launcher: list[str], file: Path, *words: str) -> tuple[ClusterPro
     return content, output
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 @shaped
 def test_shaped_hosts_and_a_slow_worker(tmp_path: Path):
@@ -95,6 +96,7 @@ def test_one_worker_that_is_disturbed(tmp_path: Path):
     assert result.workers == 1 and result.cluster.link == "none" and result.uncertainty.keys() == {"compute"}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_a_kill_in_the_last_phase_keeps_the_earlier_results(tmp_path: Path):
     file = tmp_path / "cluster.json"
@@ -124,6 +126,7 @@ def _second_worker(pid: int) -> psutil.Process | None:
     return None
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_the_workers_of_a_launcher_with_a_named_model(tmp_path: Path):
     words = ["--model", "gpt2-nano", "--block-size", "8", "--batch-size", "1", "--seconds", "3"]

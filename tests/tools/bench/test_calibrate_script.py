@@ -51,6 +51,7 @@ def test_it_writes_the_cluster_file_and_no_checkpoint(script, tmp_path):
     assert {path.name for path in tmp_path.iterdir()} == {"train.py", "own.json"}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("script", "message"),
     [

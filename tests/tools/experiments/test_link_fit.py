@@ -67,6 +67,7 @@ def test_the_user_s_folder_precedes_the_bundled_pairs_of_that_name():
     assert count_pairs() == {"train": 1}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_the_link_is_measured_once_and_serves_all_runs_of_the_folder():
     same = "gpt2 --size quick --steps 6 --variants allreduce,aer --output-dir out -- --n_layer 1 --n_embd 16"

@@ -126,6 +126,7 @@ def test_without_the_right_it_prints_commands_that_work(hosts):
     )
 
 
+@pytest.mark.exhaustive
 @in_namespaces
 @pytest.mark.processes
 def test_two_hosts_train_on_the_limited_link(hosts, monkeypatch):

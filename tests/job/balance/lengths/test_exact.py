@@ -193,6 +193,7 @@ def test_further_scripts_keep_their_steps(tmp_path, subtests):
     compare_with_the_script([name for name in CASES if name not in IN_CI], tmp_path, subtests)
 
 
+@pytest.mark.exhaustive
 def test_one_and_two_workers_take_the_scripts_steps(tmp_path, subtests):
     alone, by_workers = compare_with_the_script(IN_CI, tmp_path, subtests)
     for found in by_workers:

@@ -65,6 +65,7 @@ def check_speeds(rank, folder):
         assert rank or reason in take_warnings()[0]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_speeds_are_learned_in_tokens_and_a_harmful_sharing_ends(tmp_path):
     processes.run(2, check_speeds, str(tmp_path))

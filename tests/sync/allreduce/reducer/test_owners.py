@@ -486,6 +486,7 @@ def run_check(rank, name, folder):
     globals()[name](rank, folder)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_owners(tmp_path):
     cases = {name: (name, str(tmp_path)) for name in globals() if name.startswith("check_")}

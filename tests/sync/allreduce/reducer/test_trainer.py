@@ -110,6 +110,7 @@ def assert_follow_or_stop(results, alone, tolerance, stops):
             assert measure_error(workers[0], alone[name]) <= tolerance, name
 
 
+@pytest.mark.exhaustive
 @pytest.mark.python313
 def test_elastic_machines_follow_or_stop_before_a_wrong_step(alone, tmp_path):
     first, second = hosts.run(2, run_elastic, str(tmp_path))
@@ -122,6 +123,7 @@ def run_gossip(rank, folder, name):
     return train_or_stop(make_trainer(folder, name, {"topology": "complete", "order": "atc"}, **LINEAR))
 
 
+@pytest.mark.exhaustive
 def test_gossip_follows_where_it_is_the_same_algorithm(tmp_path):
     (alone,) = processes.run(1, run_alone, str(tmp_path), LINEAR)
     results = processes.run_cases(2, run_gossip, {name: (str(tmp_path), name) for name in HABITS})
@@ -135,6 +137,7 @@ def run_sharded(rank, folder, name):
     return train_or_stop(make_trainer(folder, name, {}, fsdp=True, parallelism_config=mesh))
 
 
+@pytest.mark.exhaustive
 @needs_fsdp_on_cpus
 def test_fsdp2_follows_or_stops_before_a_wrong_step(alone, tmp_path):
     stops = SECOND_OPTIMIZER | {

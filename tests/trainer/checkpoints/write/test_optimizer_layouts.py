@@ -47,6 +47,7 @@ def save_and_resume(rank, folder):
     assert torch.equal(train(name, "auto", **settings), whole)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_a_nested_state_is_saved_and_resumed_exactly(tmp_path):
     run(4, save_and_resume, str(tmp_path))

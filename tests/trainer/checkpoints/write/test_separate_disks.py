@@ -126,6 +126,7 @@ def _scenarios(rank, root, in_ci):
     return [text for record in log.buffer if "do not share" in (text := record.getMessage())]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 @both_parts
 def test_each_disk_gets_what_its_workers_need(in_ci, tmp_path):
