@@ -2,7 +2,9 @@
 
 It observes the two engines, and is told of each step. Read ``rule.py`` first::
 
-    rule.py          the rule: what to try, what to keep, and when to choose again
+    rule.py          the rule: what to try, and what to keep
+    watch.py         when to choose again
+    engine.py        what the rule knows of an engine
     lookout.py       lets the workers compare their steps and probe the link, in the background
     formats.py       applies the rule to a ``HostMean``, for ``averaging=auto``
     topology.py      applies it to gossiping optimizers, for ``topology=auto``

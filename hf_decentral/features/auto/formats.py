@@ -14,8 +14,9 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from hf_decentral.features.auto.engine import Candidate, Job, describe_step
 from hf_decentral.features.auto.lookout import Lookout, Rows
-from hf_decentral.features.auto.rule import Candidate, Chooser, Job
+from hf_decentral.features.auto.rule import Chooser
 from hf_decentral.job.config.strategy import ALLREDUCE
 from hf_decentral.sync.allreduce.low_bit_rule import LACK_OF_DISK, RunConditions
 from hf_decentral.sync.allreduce.mean import HostMean
@@ -36,7 +37,7 @@ from hf_decentral.sync.transport.link_test import LinkBandwidth, time_link
 from hf_decentral.sync.transport.pinned import has_free_host_memory, read_spare_bytes, read_spare_gpu_bytes
 from hf_decentral.sync.transport.processes import compute_ring_traffic_factor
 from hf_decentral.sync.transport.stopwatch import read_clock_after_device_sync
-from hf_decentral.utils.log import announce, format_seconds, format_with_unit
+from hf_decentral.utils.log import announce
 
 
 @dataclass
@@ -317,10 +318,7 @@ class FormatChooser:
 
 def _describe_choice(configured: str, choice: Choice, link: LinkBandwidth, script_hook: str) -> str:
     name = script_hook if script_hook and choice.averaging == formats.PLAIN else choice.averaging
-    bandwidth = format_with_unit(link.bits_per_second, "bit/s")
-    if link.is_lower_bound:
-        bandwidth += " or more"
-    line = f"{configured} chose {name}: at {bandwidth}, a step takes {format_seconds(choice.step_seconds)}."
+    line = f"{configured} chose {name}: {describe_step(choice, link)}."
     if choice.step_ratio > SAME_LOSS_RATIO:
         line += f" The same loss takes about {choice.step_ratio:g} times the steps."
     if choice.obstacle:

@@ -11,7 +11,7 @@ import torch
 from torch.optim import Optimizer
 
 from hf_decentral import topology as topologies
-from hf_decentral.features.auto.rule import Candidate
+from hf_decentral.features.auto.engine import Candidate
 from hf_decentral.job.planner import stream
 from hf_decentral.job.planner.job import count_gossip_copies
 from hf_decentral.job.planner.planning import USUAL_TOPOLOGY

@@ -18,9 +18,10 @@ from torch import nn
 from torch._compile import _disable_dynamo
 from torch.nn.parallel import DistributedDataParallel
 
+from hf_decentral.features.auto.engine import Candidate, Job
 from hf_decentral.features.auto.formats import FormatChooser, Gradients
 from hf_decentral.features.auto.lookout import Rows
-from hf_decentral.features.auto.rule import Candidate, Chooser, Job
+from hf_decentral.features.auto.rule import Chooser
 from hf_decentral.job.checkpoint import choices, switch
 from hf_decentral.job.checkpoint.clipping import measure_headroom
 from hf_decentral.job.config.settings import Settings

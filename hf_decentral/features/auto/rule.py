@@ -15,14 +15,15 @@ from __future__ import annotations
 import math
 import time
 import weakref
-from collections.abc import Generator, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from statistics import fmean, median, stdev
-from typing import NamedTuple, Protocol
 
 import torch
 
-from hf_decentral.features.auto.lookout import Lookout, Rows
+from hf_decentral.features.auto.engine import Candidate, Engine
+from hf_decentral.features.auto.lookout import Lookout
+from hf_decentral.features.auto.watch import Step, Steps, wait_for_change
 from hf_decentral.job.config.strategy import ALLREDUCE
 from hf_decentral.sync.chooser.ranking import Choice, Cost, rank_methods
 from hf_decentral.sync.codecs.gradients.formats import PLAIN, is_quantized
@@ -31,7 +32,6 @@ from hf_decentral.sync.handlers.state import NEGLIGIBLE_SENDING_SECONDS
 from hf_decentral.sync.transport.link_test import LinkBandwidth
 from hf_decentral.sync.transport.stopwatch import read_clock_after_device_sync, step_timers
 
-# ---- trying ----
 BLOCK_STEPS = 3  # timed in a row, after the steps that warm a method up
 GOSSIP_BLOCK_STEPS = 4  # even, since two nodes on aer exchange in every other step
 DRIFT = 0.2  # by which two blocks in a row may differ without any cause in their methods
@@ -49,116 +49,9 @@ _USUAL_RUN_STEPS = 1000
 _SHORTEST_HORIZON = 50
 _COPIES_TO_LEAVE_GOSSIP = 3  # the weights, and Adam's two moments
 
-# ---- watching ----
 WINDOW_STEPS = 8
 _ANSWER_STEPS = 4  # after which the other workers' figures are read
-_WINDOWS_PER_PROBE = 3
-_CHANGED = 2  # two tests of one link differ by less, and so do the steps of a machine that drifts
-_CHANGED_WAIT = 0.15  # of a step
-_FASTER_PROBE = 2.5
-_PROBE_SECONDS = 0.25
-_SMALLEST_PROBE = 4096  # bytes
 _CALM_STEPS = 1000  # after which an earlier trial no longer makes the run more patient
-
-type Steps[Result] = Generator[None, None, Result]
-
-
-class Candidate(NamedTuple):
-    """A method that a run might take.
-
-    Attributes:
-        sent_bytes: what the busiest link carries in a step.
-        warm_up: the steps after a switch that do not show the method's time yet.
-        mean_bytes: what the exact mean of the workers' weights would send; 0 if they are equal.
-        is_usable: False if it does not fit the memory, the device or the model.
-        obstacle: why ``auto`` does not take it, as a noun phrase.
-        doubt: why it may not suit the script, which only the user can know, as a clause.
-    """
-
-    topology: str
-    averaging: str
-    sent_bytes: float = 0.0
-    step_ratio: float = 1.0
-    warm_up: int = 1
-    mean_bytes: float = 0.0
-    is_usable: bool = True
-    obstacle: str = ""
-    doubt: str = ""
-
-    @property
-    def method(self) -> tuple[str, str]:
-        """The topology and the averaging."""
-        return self.topology, self.averaging
-
-    @property
-    def is_allowed(self) -> bool:
-        """Whether the run may take it."""
-        return self.is_usable and not (self.obstacle or self.doubt)
-
-
-class Job(NamedTuple):
-    """What the rule needs to know of a run.
-
-    Attributes:
-        method: the one in use.
-        link: None until it has been tested.
-        stock_bytes: what the stock job would send in a step; 0 if there is none to compare with.
-        is_plain_stock: whether All-Reduce in ``plain`` is the stock job. For a sharded model it is not.
-        is_chosen: whether the method is the result of an earlier trial, as in a checkpoint.
-        may_change: False if the first choice is the last.
-        slack: the share by which a more exact method may be slower, and still win.
-    """
-
-    method: Candidate
-    link: LinkBandwidth | None
-    planned_steps: int = 0
-    stock_bytes: float = 0.0
-    is_plain_stock: bool = False
-    is_chosen: bool = False
-    may_change: bool = True
-    slack: float = 0.05
-
-
-class Engine(Protocol):
-    """What the rule needs from All-Reduce or gossip. Any call but ``read_waits`` may be collective."""
-
-    @property
-    def device(self) -> torch.device:
-        """The device that trains."""
-
-    def describe_job(self) -> Job:
-        """Return the run as it is now."""
-
-    def list_candidates(self, compute: float, bandwidth: float) -> list[Candidate]:
-        """Return the same methods on all workers, the most exact first."""
-
-    def switch(self, candidate: Candidate) -> None:
-        """Take a method from the next step on."""
-
-    def set_overlap(self, overlaps: bool) -> bool:
-        """With False, encode and send only while the passes wait. Return whether the step changes."""
-
-    def prepare_long_run(self) -> bool:
-        """Do what pays only for the chosen method, such as compiling. Return whether its step changes."""
-
-    def read_waits(self) -> float:
-        """Return the seconds that this process has waited for others so far."""
-
-    def gather(self, values: Sequence[float]) -> Rows:
-        """Return the values of each process."""
-
-    def measure_link(self) -> LinkBandwidth:
-        """Test the link."""
-
-    def publish(self, choice: Choice, link: LinkBandwidth) -> None:
-        """Tell the run what the rule has chosen."""
-
-
-class Step(NamedTuple):
-    """The seconds of a step, and the part of them that it waited."""
-
-    seconds: float
-    waited: float
 
 
 class Chooser:
@@ -525,57 +418,24 @@ class Chooser:
         while True:
             # Each recent trial doubles the wait, so that a link which keeps changing makes no run flap.
             trials = [step for step in trials if self._steps - step < _CALM_STEPS]
-            yield from self._wait_for_change(patience=2 ** max(1, len(trials)))
+            patience = 2 ** max(1, len(trials))
+            timed = self._blocks.get(self._current)
+            usual = _find_median_step(timed[-1]) if timed else (yield from self._time_window(0))[0]
+            self._link, windows = yield from wait_for_change(
+                self._time_window, self._measure_link, self._current, self._link, usual, patience
+            )
+            self._unwatched_steps = windows * (WINDOW_STEPS + self._answer_steps) + _ANSWER_STEPS
             trials.append(self._steps)
             self._job = self.engine.describe_job()._replace(planned_steps=self._job.planned_steps)
             self._warm_up = 1  # gossip counts the link's test among the next step's waits
             yield from self._try_methods()
 
-    def _wait_for_change(self, patience: int) -> Steps[None]:
-        """Return once so many windows in a row have shown a change, and a test of the link confirms it."""
-        timed = self._blocks.get(self._current)
-        usual = _find_median_step(timed[-1]) if timed else (yield from self._time_window(0))[0]
-        chosen_compute = usual.seconds - usual.waited
-        tolerance = _CHANGED_WAIT
-        probe_bytes = self._current.sent_bytes
-        probe_limit = _FASTER_PROBE * self._link.bits_per_second
-        windows = 0
-        unusual = 0
-        last_usual_step = self._steps
-        while True:
-            # A faster link does not show in steps whose traffic is hidden.
-            may_hide = self._current.method != (ALLREDUCE, PLAIN) and not self._link.is_lower_bound
-            is_probed = may_hide and (unusual > 0 or windows % _WINDOWS_PER_PROBE == 0)
-            most_bytes = self._link.bits_per_second / 8 * min(_PROBE_SECONDS, usual.seconds / 4)
-            size = int(max(_SMALLEST_PROBE, min(probe_bytes, most_bytes)))
-            step, probed = yield from self._time_window(size if is_probed else 0)
-            windows += 1
+    def _measure_link(self) -> LinkBandwidth:
+        return self.engine.measure_link()  # the engine's own method would keep a supervisor alive
 
-            has_new_compute = _has_changed(step.seconds - step.waited, chosen_compute)
-            wait_change = abs(step.waited - usual.waited)
-            has_new_wait = wait_change > max(tolerance * usual.seconds, NEGLIGIBLE_SENDING_SECONDS)
-            unusual = unusual + 1 if has_new_compute or has_new_wait or probed > probe_limit else 0
-            if not unusual and (is_probed or not may_hide):
-                last_usual_step = self._steps - _ANSWER_STEPS
-            if unusual < patience:
-                continue
-
-            link = self.engine.measure_link()
-            is_timed = not (link.is_lower_bound and self._link.is_lower_bound)
-            if has_new_compute or (is_timed and _has_changed(link[0], self._link[0])):
-                self._link = link
-                self._unwatched_steps = self._steps - last_usual_step
-                return
-
-            # It was a false alarm, so the next one needs more.
-            unusual = 0
-            usual = step
-            if has_new_wait:
-                tolerance *= 1.5
-            if probed > probe_limit and probe_bytes >= most_bytes:
-                probe_limit = _CHANGED * probed
-            elif probed > probe_limit:
-                probe_bytes *= 8  # a traffic shaper lets a short message pass at once
+    @property
+    def _answer_steps(self) -> int:
+        return max(_ANSWER_STEPS, self._current.warm_up)
 
     def _time_window(self, probe_bytes: int) -> Steps[tuple[Step, float]]:
         """Return the workers' usual step, and the bits per second of a probe. No step waits for either."""
@@ -585,7 +445,7 @@ class Chooser:
             yield
             local.append(self._read_step(is_exact=False))
         collect = self._lookout.post(_find_median_step(local), probe_bytes, self.engine.gather)
-        for _ in range(max(_ANSWER_STEPS, self._current.warm_up)):
+        for _ in range(self._answer_steps):
             yield
         rows, probed = collect()
         return _join_workers([Step(*row) for row in rows]), probed
@@ -673,7 +533,3 @@ def _drop_pauses(steps: Sequence[Step]) -> list[float]:
 
 def _compute_usual_seconds(steps: Sequence[Step]) -> float:
     return fmean(_drop_pauses(steps))
-
-
-def _has_changed(now: float, before: float) -> bool:
-    return max(now, before) >= _CHANGED * min(now, before)

@@ -21,6 +21,7 @@ from torch.optim import Optimizer
 
 from hf_decentral.errors import SettingsError, TopologyError, checkpoint_mismatch_error
 from hf_decentral.features.auto import cluster_file
+from hf_decentral.features.auto.engine import Candidate, Job, describe_step
 from hf_decentral.features.auto.first_steps import (
     MIN_RESUMED_STEPS,
     TRIAL_STEPS,
@@ -30,7 +31,7 @@ from hf_decentral.features.auto.first_steps import (
 )
 from hf_decentral.features.auto.gossip import GossipJob
 from hf_decentral.features.auto.lookout import Lookout, Rows
-from hf_decentral.features.auto.rule import Candidate, Chooser, Job
+from hf_decentral.features.auto.rule import Chooser
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.job.config.strategy import ALLREDUCE, AUTO, is_auto_topology, replace_auto_topology
 from hf_decentral.job.planner.candidates import AVERAGINGS, TOPOLOGIES
@@ -51,7 +52,7 @@ from hf_decentral.sync.transport.link_test import LinkBandwidth, ring_all_reduce
 from hf_decentral.sync.transport.pinned import has_free_host_memory
 from hf_decentral.sync.transport.processes import ProcessTransport, gather_from_all_processes, get_comm_device
 from hf_decentral.topology.base import group_by_host
-from hf_decentral.utils.log import format_seconds, format_with_unit, print_status
+from hf_decentral.utils.log import print_status
 
 State = dict[str, Any]
 _SINGLE_WORKER_TOPOLOGY = "complete"
@@ -454,10 +455,7 @@ class TopologyChooser:
         self._state.record_choice(choice, link)
         if not choice.is_final or self.chosen == self._announced:
             return
-        bandwidth = format_with_unit(link.bits_per_second, "bit/s")
-        if link.is_lower_bound:
-            bandwidth += " or more"
-        why = f"at {bandwidth}, a step takes {format_seconds(choice.step_seconds)}"
+        why = describe_step(choice, link)
         if choice.step_ratio > SAME_LOSS_RATIO:
             why += f". Expect about {choice.step_ratio:.2f} times the steps for All-Reduce's loss"
         self._announce(why)

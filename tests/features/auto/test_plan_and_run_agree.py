@@ -7,8 +7,8 @@ import pytest
 import torch
 
 from hf_decentral import AccumAdam
+from hf_decentral.features.auto.engine import Candidate
 from hf_decentral.features.auto.gossip import GossipJob
-from hf_decentral.features.auto.rule import Candidate
 from hf_decentral.features.auto.topology import TopologyChooser
 from hf_decentral.job.config.sources import resolve_settings
 from hf_decentral.job.planner.codec_costs import guess_transformer_shapes

@@ -15,7 +15,8 @@ from torch.nn.parallel import DistributedDataParallel
 from benchmarks.simulated_all_reduce import SimulatedAllReduce
 from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments, QuantizedAllReduce
 from hf_decentral.features.auto.formats import FormatChooser
-from hf_decentral.features.auto.rule import Chooser, Step
+from hf_decentral.features.auto.rule import Chooser
+from hf_decentral.features.auto.watch import Step
 from hf_decentral.plugin import lifecycle
 from hf_decentral.plugin.report.format_bits import FormatBits
 from hf_decentral.sync.allreduce.buckets import get_trainable_shapes
