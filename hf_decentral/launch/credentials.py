@@ -5,10 +5,12 @@ from __future__ import annotations
 import codecs
 import os
 import re
-from collections.abc import Sequence
-from functools import cache
-from itertools import pairwise
+from collections.abc import Iterator, Sequence
+from functools import cache, lru_cache
+from itertools import pairwise, starmap
 from pathlib import Path
+
+from hf_decentral.launch.named_values import LOGIN, SUFFIXES, NamedValue, list_named_values
 
 _COPY = re.compile(
     r" \(\d+\)| - copy| copy|\.(bak|old|orig)$|(?<=\.txt)\.txt$|~$"
@@ -29,104 +31,184 @@ _TOKEN = re.compile(
     r"(?:\b|(?<=\\n))(?:(?:hf_|api_org_|gsk_|rpa_|KGAT_)([A-Za-z0-9]{32,})\b"
     r"|(?:sk-|AIza|github_pat_|wandb_v1_)([\w-]{32,}))"
 )
-# Keys without a prefix, as wandb's, are known only by what stands before them.
-_NAMED_KEY = re.compile(r"(?i)(?:api[-_]?key|login\(key|wandb login)[\\\"' :=]{1,6}([0-9a-f]{32,})\b")
 _NO_TOKENS = ("Basic Auth", "Private Key", "Public IP")  # among the scanner's kinds of secret
-_NEAR_PASSWORD = re.compile(r"(?i)(?:pass|pwd|secret|key|://)(?=([^\n]{0,200}))")
 _LONG_WORD = re.compile(rb"[\w+/=-]{20,}")
 _ONLY_KEY = re.compile(rb"(?=.*\d)(?=.*[A-Za-z])[\w+/-]{32,200}=*")
 # A checksum or a commit looks like a key, as in refs/main of a downloaded model.
 _CHECKSUM_PATHS = re.compile(r"(^|/)refs/|(sha\d*|md5|hash|sums?|commit|rev(ision)?|version|etag)(\.txt)?$")
 _SENTENCES = re.compile(rb"([A-Z][a-z']*(,?\s+[A-Za-z][a-z']*){2,}[.!?]\s*)+")
-# Of a flag or a variable. As among files, a token counts only beside a service's name: not --eos_token.
-_SECRET_NAMES = re.compile(
-    r"(?i)(.*[-_.])?((pg)?password|passwd|(client|api|app)[-_]?secret|(api|access|secret|wandb)[-_]?key"
-    r"|(hf|hub|huggingface|wandb|git\w*|api|access|auth)[-_]?token)"
+# These match a name's words, joined by "_". What follows a secret's noun may make it a mere reference.
+_PASSWORD_NAME = re.compile(
+    r"(.*pass(word|wd|phrase)|(.*_)?(api|access|secret|private|wandb)_?key"
+    r"|(.*_)?(hf|hub|huggingface|wandb|git[a-z]*|api|access|auth|bot)_?token)(_.*)?|(.*_)?secret"
 )
-# With any other service's name, the value must also look random.
-_LONG_SECRET = re.compile(
-    r"(?i)-*(token|secret)=[\w+/=.-]{20,}|.*[-_](token|secret|key)=[\w+/=.-]*(?=[a-z]*\d)[a-z\d]{20}[\w+/=.-]*"
+_REFERENCE = re.compile(
+    r".*_(env|var(iable)?|name|id|file|path|dir|url|header|field|param|flag|ref|prompt|pattern|type|label)s?"
 )
+_SHORT_PASSWORD_NAME = re.compile(r"(.*_)?(pass|pwd?)")  # which a forward pass and a folder have too
+_KEY_NAME = re.compile(r"(.*_)?(key|token|secret|login|authorization|bearer)(_.*)?")  # as tokenizers have too
+_WORD = re.compile(r"[\w+-]+")
+_WORD_OF_NAME = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])")
 _HARMLESS_VALUES = re.compile(r"(?i)|true|false|yes|no|none|null|empty|\d{1,3}|--.*|\$.*|<secret:\w+>")
-_PASSWORD_IN_URL = re.compile(r"://[^\s/:@]*:[^\s/@$][^\s/@]*@")
+# Templates, paths, numbers, the names of variables, and what manuals write.
+_NO_PASSWORD = re.compile(
+    r".{,3}|.*((.)\2{3}|\.\.\.).*|[-<{%/~\[].*|\.\.?/.*|\d{,7}|[A-Z]+(_[A-Z\d]+)*|(?i:your.*|dummy|example|value|change.?me|test)"
+)
+_PASSWORD_IN_URL = re.compile(r"://[^\s/:@]*:([^\s/@$][^\s/@]*)@")
+# What a shell or a library parses out of a text: NAME=value, name = "value", --name value, Bearer value.
+_SETTING_IN_TEXT = re.compile(
+    r"(?<![\w.-])(?=([\w.-]++)(=|[\"']?\]?\s*[:?]?[:=]\s*(?=[\"'])| )([\"']?)([^\s\"'`,;&()\[\\]++)(?![(\[]))"
+)
+_SETTING_IN_LINE = re.compile(r"(?m)^[ \t]*([\w.-]++)[ \t]*[:?]?[:=][ \t]*(\S+)[ \t]*(?:#.*)?\r?$")
+_COMMENT = re.compile(r"#.*")
 _PLACEHOLDER = re.compile(r"<secret:(\w+)>")
 DATA_SUFFIXES = (".jsonl", ".csv", ".tsv", ".parquet", ".arrow")
-_CODE_SUFFIXES = (
-    ".py",
-    ".ipynb",
-    ".sh",
-    ".sbatch",
-    ".slurm",
-    ".ps1",
-    ".yaml",
-    ".yml",
-    ".toml",
-    ".md",
-    ".log",
+# Files for a shell, a scheduler or a person. Those of make, Docker and their like are named "...file".
+_SHELL_NAMES = re.compile(
+    r".*\.([a-z]{,2}sh|ps1|bat|cmd|mk|sbatch|slurm|pbs|lsf|sge|q?sub|job|condor|ipynb|out|err|[oe]\d{3,})"
+    r"|.*\.log(\.\d+)?|(.*[-_.])?logs?\.txt|(.*\.)?((gnu)?make|docker|container|just|jenkins|vagrant)file(\..*)?"
 )
+_SHELL_START = re.compile(rb"#!(?!.*python)|#(SBATCH|PBS|BSUB)")
 _FEWEST_CHARACTERS = 8
 _LONGER_THAN_A_WORD = 16
 _ALPHANUMERIC_TO_A = re.sub(rb"[A-Za-z0-9]", b"a", bytes(range(256)))
 _BLOB = re.compile(r"(?<![\w+/=-])[\w+/=-]{2000,}")  # such as a notebook's picture, which is slow to scan
+_START_BYTES = 256
 _SMALL = 1 << 12
 _LARGEST_KEY = 1 << 15
+_LARGEST_SETTINGS = 1 << 20
 _LARGEST_CODE = 1 << 25
 
 
-def is_credential(path: str | Path) -> bool:
-    """Return whether a file's name or content looks like a key, token or password.
+def is_for_shell(path: str | Path) -> bool:
+    """Return whether a file is a shell script, a job file, a notebook or a log, which Python seldom reads."""
+    name = _get_original_name(path)
+    if name.endswith(SUFFIXES):
+        return False
+    with open(path, "rb") as file:
+        return bool(_SHELL_NAMES.fullmatch(name) or _SHELL_START.match(file.read(_START_BYTES)))
 
-    Only code, configurations and small files are searched, since training data may quote a stranger's secret.
-    """
-    name = _COPY.sub("", os.path.basename(path).lower())
-    size = os.path.getsize(path)
+
+def is_credential(path: str | Path) -> bool:
+    """Return whether a file's name or content looks like a key, token or password."""
+    name = _get_original_name(path)
     if _NAMES.fullmatch(name):
         return True
-    is_code = name.endswith(_CODE_SUFFIXES) or "config" in name
-    with open(path, "rb") as file:  # also a large one, to find out that it is unreadable
-        content = file.read() if size <= (_LARGEST_CODE if is_code else _LARGEST_KEY) else b""
-    content = content.replace(b"\0", b"")  # Windows saves in UTF-16
-    if size <= _SMALL:
-        text = content.lstrip(codecs.BOM_UTF8 + codecs.BOM_UTF16).strip()
+    content = _read_content(path)
+    if os.path.getsize(path) <= _SMALL:
+        text = content.strip()
         if _SMALL_FILES_NAMES.fullmatch(name) and not _belies_name(name, text):
             return True
         if (word := _ONLY_KEY.fullmatch(text)) and _is_random(word[0].decode()):
             return holds_token(text) or not _CHECKSUM_PATHS.search(str(path).lower())
-    may_hold_token = is_code or (size <= _SMALL and not name.endswith(DATA_SUFFIXES))
     if _KEY.search(content):
         return True
-    return may_hold_token and (holds_token(content) or _holds_password(content, name))
-
-
-def _holds_password(content: bytes, file_name: str) -> bool:
-    """Return whether a text assigns a password or key to a name, or has a URL with one."""
-    from detect_secrets.filters import heuristic
-    from detect_secrets.plugins.basic_auth import BasicAuthDetector
-    from detect_secrets.plugins.keyword import REGEX_BY_FILETYPE, KeywordDetector
-    from detect_secrets.util.filetype import determine_file_type
-
-    # A notebook is JSON, which escapes the quotes of its code.
-    text = content.decode("latin-1").replace('\\"', '"')
-    patterns = REGEX_BY_FILETYPE.get(determine_file_type(file_name))
-    for near in _NEAR_PASSWORD.finditer(text):
-        line = text[max(0, near.start() - 200) : near.start()].rpartition("\n")[2] + near[0] + near[1]
-        if line.lstrip().startswith((">>> ", "... ")):  # an example in a docstring
-            continue
-        values = list(BasicAuthDetector().analyze_string(line))
-        if not heuristic.is_indirect_reference(line):  # as in password = os.environ["PASSWORD"]
-            values += KeywordDetector().analyze_string(line, patterns)
-        if any(_may_be_password(value) and not heuristic.is_templated_secret(value) for value in values):
-            return True
-    return False
-
-
-def _may_be_password(value: str) -> bool:
-    """Return whether a value is neither a placeholder, nor a sentence or a path."""
-    value = value.partition(" #")[0].strip()
-    if _HARMLESS_VALUES.fullmatch(value):
+    if _holds_samples(name, content):  # which may quote a stranger's secret
         return False
-    is_text = " " in value or value.lower().startswith(("/", "./", "~", "{", "your"))
-    return not is_text and len(value) > 3 and len(set(value)) > 1
+    if holds_token(content):
+        return True
+    return _may_name_secret(content) and any(starmap(_is_secret, _iterate_settings(name, content)))
+
+
+def list_texts(path: str | Path) -> list[str]:
+    """Return the texts in a file of code or settings, without its comments; for a shell's file, its lines."""
+    name = _get_original_name(path)
+    if not (name.endswith(SUFFIXES) or is_for_shell(path)):
+        return []
+    text = _read_content(path).decode(errors="replace")
+    values = list_named_values(text, Path(name).suffix)
+    return _COMMENT.sub("", text).splitlines() if values is None else [value for _, value in values]
+
+
+def _get_original_name(path: str | Path) -> str:
+    return _COPY.sub("", os.path.basename(path).lower())
+
+
+def _read_content(path: str | Path) -> bytes:
+    """Return a file's content, or nothing if one of its kind and size can only be data."""
+    name = _get_original_name(path)
+    largest = _LARGEST_SETTINGS if name.endswith((*SUFFIXES, ".md")) else _LARGEST_KEY
+    if is_for_shell(path) or name.endswith(".py") or "config" in name:
+        largest = _LARGEST_CODE
+    with open(path, "rb") as file:  # also a large one, to find out that it is unreadable
+        content = file.read() if os.path.getsize(path) <= largest else b""
+    return content.replace(b"\0", b"").lstrip(codecs.BOM_UTF8 + codecs.BOM_UTF16)  # Windows saves in UTF-16
+
+
+def _holds_samples(name: str, content: bytes) -> bool:
+    if name.endswith(DATA_SUFFIXES):
+        return True
+    if len(content) <= _SMALL or "config" in name or _SHELL_NAMES.fullmatch(name):
+        return False
+    is_list = content.lstrip().startswith(b"[") or b"}\n{" in content.replace(b"\r", b"")
+    return name.endswith(".txt") or (name.endswith(".json") and is_list)
+
+
+def _may_name_secret(content: bytes) -> bool:
+    """Return False if no word of a file could name a secret. That is much quicker than parsing it."""
+    text = content.decode(errors="replace")
+    words = set(_WORD.findall(text))
+    long_words = (word for word in words if len(word) >= _LONGER_THAN_A_WORD)
+    has_key = any(_is_random(word) and _has_letter_and_digit(word) for word in long_words)
+    return has_key or bool(_PASSWORD_IN_URL.search(text)) or any(map(_may_name_password, words))
+
+
+@lru_cache(maxsize=1 << 16)
+def _may_name_password(word: str) -> bool:
+    return bool(LOGIN.fullmatch(word)) or _is_named_secret(word, "a1")
+
+
+def _iterate_settings(name: str, content: bytes) -> Iterator[NamedValue]:
+    """Yield a file's named values, also those inside its texts and comments."""
+    text = content.decode(errors="replace")
+    suffix = ".json" if name.endswith(".ipynb") else Path(name).suffix
+    values = list_named_values(text, suffix)
+    if values is None:
+        values = [("", text), *_SETTING_IN_LINE.findall(text)]
+    elif suffix != ".json":
+        values += [("", comment) for comment in _COMMENT.findall(text)]
+    for key, value in values:
+        if key:
+            yield key, value
+            continue
+        yield from (("password", found) for found in _PASSWORD_IN_URL.findall(value))
+        for inner_key, separator, quote, word in _SETTING_IN_TEXT.findall(value):
+            # Otherwise the word may be a variable, or belong to a sentence.
+            is_literal = separator != " " and (quote or inner_key.isupper())
+            is_argument = separator != " " or inner_key.startswith("--") or _is_random(word)
+            if is_literal or (is_argument and _has_letter_and_digit(word)):
+                yield inner_key, word
+
+
+def _is_secret(name: str, value: str) -> bool:
+    """Return whether a text in a file, which is given to this name, looks like a password or a key."""
+    if not _is_named_secret(name, value) or _HARMLESS_VALUES.fullmatch(value):
+        return False
+    is_a_name = _PASSWORD_NAME.fullmatch(_join_words(value)) and not any(map(str.isdigit, value))
+    return not (" " in value or is_a_name or _NO_PASSWORD.fullmatch(value))
+
+
+def _is_named_secret(name: str, value: str) -> bool:
+    """Return whether a name is that of a secret. For an ambiguous name, the value must look like one."""
+    words = _join_words(name)
+    if _REFERENCE.fullmatch(words):
+        return False
+    if _PASSWORD_NAME.fullmatch(words):
+        return True
+    if _SHORT_PASSWORD_NAME.fullmatch(words):
+        return _has_letter_and_digit(value) and "_" not in value
+    is_key = _KEY_NAME.fullmatch(words) and _LONG_WORD.search(os.fsencode(value))
+    return (
+        bool(is_key) and _is_random(value) and _has_letter_and_digit(value) and not value.endswith("EXAMPLE")
+    )
+
+
+def _join_words(name: str) -> str:
+    return "_".join(_WORD_OF_NAME.findall(name)).lower()
+
+
+def _has_letter_and_digit(value: str) -> bool:
+    return any(map(str.isalpha, value)) and any(map(str.isdigit, value))
 
 
 def _belies_name(name: str, text: bytes) -> bool:
@@ -154,7 +236,7 @@ def holds_token(text: bytes) -> bool:
     if not lines:
         return False
     joined = b"\n".join(lines).decode("latin-1")
-    found = [match[match.lastindex or 0] for own in (_TOKEN, _NAMED_KEY) for match in own.finditer(joined)]
+    found = [match[match.lastindex or 0] for match in _TOKEN.finditer(joined)]
     without_blobs = _BLOB.sub("", joined)
     found += [match[0] for pattern in _list_scanners_patterns() for match in pattern.finditer(without_blobs)]
     return any(_is_random(token) and not token.endswith("EXAMPLE") for token in found)
@@ -168,9 +250,11 @@ def list_secret_words(words: Sequence[str]) -> dict[int, str]:
         if not (equals and re.fullmatch(r"[\w.+-]+", name)):
             name = previous if re.fullmatch(r"--?[\w.-]+", previous) else ""
             value = word
-        is_named = _SECRET_NAMES.fullmatch(name) or _LONG_SECRET.fullmatch(f"{name}={value}")
+        is_named = _is_named_secret(name, value)
         is_harmless = _HARMLESS_VALUES.fullmatch(value) or os.path.exists(value)
-        has_login = _PASSWORD_IN_URL.search(_PLACEHOLDER.sub("$", word))
+        visible = _PLACEHOLDER.sub("$", word)
+        settings = _iterate_settings("", os.fsencode(visible))  # as in a whole command, or in JSON
+        has_login = _PASSWORD_IN_URL.search(visible) or (value == word and any(starmap(_is_secret, settings)))
         if (is_named and not is_harmless) or has_login or holds_token(os.fsencode(word)):
             found[index] = "" if holds_token(os.fsencode(name)) else name
     return found

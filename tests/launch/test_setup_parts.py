@@ -21,7 +21,7 @@ from hf_decentral.launch.output import confirm
 from hf_decentral.launch.remote.agent.environment import Survey
 from hf_decentral.launch.script import find_script
 from hf_decentral.launch.ssh import shell
-from hf_decentral.launch.sync.upload.folder import WorkingFolder
+from hf_decentral.launch.sync.upload.folder import UNREAD, WorkingFolder
 from hf_decentral.launch.sync.upload.packages import InstalledPackages
 from hf_decentral.launch.sync.upload.plan import SetupPlan
 from hf_decentral.launch.sync.upload.torch_builds import choose_builds
@@ -30,6 +30,50 @@ from tests.launch.images import PYTHON, write_wheel
 
 HEADER = "-----BEGIN PRIVATE KEY-----"
 KEY = f"{HEADER}\n{'A' * 64}\n"
+
+AWS_KEY = "aB3dE6gH9jK2mN5pQ8sT/1vW4yZ7bC0eF3hI6kL9"
+PYTHON_WITH_PASSWORD = [
+    'conn = connect(password="swordfish")',
+    'db_password: str = "swordfish"',
+    'x = os.getenv("DB_PASSWORD", "swordfish")',
+    'password = os.environ.get("P") or "swordfish"',
+    'parser.add_argument(\n    "-p",\n    "--password",\n    default="swordfish",\n)',
+    'api_key: str = field(default="swordfish")',
+    'URL = "redis://:swordfish@host"',
+    'os.environ["PGPASSWORD"] = "swordfish"',
+    'def connect(host, *, password="swordfish"): ...',
+    'user, password = "me", "swordfish"',
+    'SETTINGS = {"smtp_pass": "hunter2"}',
+    'PASSWORD_PROD = (\n    "sword"\n    "fish"\n)',
+    'get(url, auth=("me", "swordfish"))',
+    'server.login("me", "swordfish")',
+    'run(["psql", "--password", "swordfish"])',
+    'os.system("PGPASSWORD=swordfish psql")',
+    '# password = "swordfish"',
+    'print "old"\npassword = "swordfish"',
+    f"wandb.login(key={'0123456789abcdef' * 2!r})",
+    f"os.system('wandb login {'0123456789abcdef' * 2}')",
+    f"HEADERS = {{'Authorization': 'Bearer {AWS_KEY}'}}",
+]
+YAML_WITH_PASSWORD = [
+    "env:\n- name: DB_PASSWORD\n  value: swordfish",
+    "environment:\n- DB_PASSWORD=swordfish",
+    "a: !custom 1\n---\ndb: {password: swordfish}",
+    "password:\n  swordfish",
+    "{{ template }}: [\npassword: swordfish",
+]
+PYTHON_WITHOUT_PASSWORD = [
+    'API_KEY_ENV = "OPENAI_API_KEY"',
+    'SECRET_NAME = "huggingface"',
+    'api_key = os.getenv("openai")',
+    'token = secrets.get("huggingface")',
+    'PASSWORD = "password"',
+    'forward_pass = "fused"\npad_token = "<|reserved_special_token_250|>"',
+    'key = "model.layers.0.self_attn.q_proj.weight"',
+    'parser.add_argument("--password", "-p", help="--password must be given")',
+    'def f():\n    """>>> connect(password="swordfish")"""',
+    "# connect(password=given)",
+]
 
 
 @pytest.fixture
@@ -140,6 +184,15 @@ def test_the_launcher_logs_in_before_it_imports_torch():
         ("cells.ipynb", json.dumps({"source": ['connect(passwd="hunter2")\n'], "png": "A/b9" * 100_000})),
         ("notify.py", "SLACK = 'xoxb-1234-5678-" + "a1b2c3d4" * 3 + "'"),
         ("clone.sh", "git clone x --token ghp_" + "aB3dE6gH9" * 4),
+        ("run.sh", f"export AWS_SECRET_ACCESS_KEY={AWS_KEY}\n" + "echo\n" * 2000),
+        *((name, "a line\n" * 9000 + TOKEN) for name in ("job.pbs", "nohup.out", "log.txt")),
+        ("args.json", json.dumps({"hub_token": TOKEN, "layers": [0] * 2000})),
+        ("args.json", json.dumps({"dbPassword": "hunter2", "layers": [0] * 2000}).encode("utf-8-sig")),
+        *(("db.py", source) for source in PYTHON_WITH_PASSWORD),
+        *(("db.yaml", text) for text in YAML_WITH_PASSWORD),
+        ("db.ini", "[db]\r\npassword = swordfish\r\n" + "; note\n" * 1000),
+        ("Makefile", "API_KEY := swordfish\n"),
+        ("README.md", "Connect with `host=db password=hunter2`."),
     ],
     ids=lambda value: str(value)[:20],
 )
@@ -167,6 +220,14 @@ def test_a_credential_stays_until_it_is_included(project, name, content):
         ("db.yaml", "password: ${DB_PASSWORD}\napi_key: null\nsecret_file: /run/secrets/db"),
         ("serve.py", 'client = OpenAI(api_key="EMPTY")\npassword_prompt = "Enter your password"'),
         ("vocab.json", '{"password": 1234, "secret": 5678}'),
+        *(("names.py", source) for source in PYTHON_WITHOUT_PASSWORD),
+        (
+            "pod.yaml",
+            "volumes:\n- secret:\n    secretName: huggingface\nsecretKeyRef: {name: hub, key: token}",
+        ),
+        ("vocab.yml", "password: 12345\nsecret: 23456"),
+        ("bomb.yaml", "a0: &a0 [x]\n" + "".join(f"a{n + 1}: &a{n + 1} [*a{n}, *a{n}]\n" for n in range(60))),
+        ("train.json", json.dumps([{"text": TOKEN}] * 200)),
         ("model.txt", "HuggingFaceTB/SmolLM2-135M-Instruct"),
         ("train.jsonl", json.dumps({"text": TOKEN})),
         ("corpus.txt", f"{TOKEN}\n" + "text " * 1000),
@@ -182,6 +243,27 @@ def test_vocabularies_data_and_code_are_no_credentials(project, name, content):
     with open(name, "w") as file:
         file.write(content)
     assert name in WorkingFolder().stamps
+
+
+@pytest.mark.parametrize(
+    "name", ["run.sh", "Makefile", "Dockerfile.gpu", "job.pbs", "a.ipynb", "nohup.out", "job.o4711", "submit"]
+)
+def test_what_python_does_not_read_stays_unless_something_names_it(project, name):
+    path = f"data/{name}"
+    Path(path).write_text("#!/bin/bash\n" if name == "submit" else "")
+    Path("train.py").write_text(f'"""Start it with {name}."""\nfiles = glob("data/*")  # not {name}')
+    assert WorkingFolder().left_out[UNREAD] == [path, f"in/{name}"]
+    assert path in WorkingFolder(include=["data"]).stamps
+    assert path in WorkingFolder(mentioned=[path]).stamps
+    Path("train.py").write_text(f"os.system('sh {path} 1')")
+    assert path in WorkingFolder().stamps
+
+
+def test_a_pattern_or_a_script_that_is_sent_can_name_a_file(project):
+    files = {"train.py": "open(f'{split}.out'); run('./a.sh')", "a.sh": ". b.sh  # c.sh"}
+    for name, text in (files | dict.fromkeys(["train.out", "b.sh", "c.sh"], "")).items():
+        Path(name).write_text(text)
+    assert WorkingFolder().left_out[UNREAD] == ["c.sh"]
 
 
 def test_this_package_holds_no_credential_and_so_is_uploaded_whole():

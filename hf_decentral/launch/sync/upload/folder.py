@@ -15,7 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from hf_decentral.errors import LaunchError, SettingsError
-from hf_decentral.launch.credentials import DATA_SUFFIXES, is_credential
+from hf_decentral.launch.credentials import DATA_SUFFIXES, is_credential, is_for_shell, list_texts
 from hf_decentral.launch.remote.agent.files import is_outside, make_relative, read_stamp
 from hf_decentral.launch.remote.agent.protocol import RECORDS
 from hf_decentral.launch.remote.agent.results import CHECKPOINT_NAME, ENVIRONMENT_FILES
@@ -24,11 +24,14 @@ from hf_decentral.launch.remote.launch_folder import LOG_NAME, LOG_NOTICE
 CREDENTIALS = "credentials"
 EARLIER_RUNS = "earlier runs"
 IGNORED = "ignored by git"
+UNREAD = "shell scripts, notebooks and logs"
 _LOGS = "output of launches"
-USUAL_REASONS = ("dot files", "environments", EARLIER_RUNS, "--exclude", _LOGS)
+USUAL_REASONS = ("dot files", "environments", EARLIER_RUNS, "--exclude", UNREAD, _LOGS)
 """The reasons to leave out a path that nearly every launch has."""
 _START_BYTES = 256
 _BUILT_FILES = re.compile(r"_?version\.py|.+\.so")  # git ignores these, but their package imports them
+_FILE_NAME = re.compile(r"[\w.*+-]+")
+_SUFFIX = re.compile(r"\.\w+$")
 _RUN_FILES = {"trainer_state.json", "training_args.bin", "decentral.json", "random_states_0.pkl"}
 
 
@@ -41,7 +44,8 @@ class WorkingFolder:
         exclude: paths or patterns to leave out; one without a slash matches at any depth. They win.
         named: the paths in the command. Files outside the folder among them are offered too.
         private: paths that count as credentials, whatever they hold, unless they are tables of samples.
-        mentioned: further paths that go although git ignores them; see :func:`list_ignored_files`.
+        mentioned: further paths that go although git ignores them (see :func:`list_ignored_files`), or
+            although they are not for Python.
 
     Attributes:
         stamps: the size and time of each file and empty folder, by path.
@@ -82,7 +86,25 @@ class WorkingFolder:
         for path in sorted({*os.listdir(), *self._included, *outside}):
             self._visit(path, (self._root,))
         self.offered = sorted(outside & self.stamps.keys())
-        self._leave_out_ignored([make_relative(os.curdir, path) for path in (*named, *mentioned) if path])
+        asked_for = [make_relative(os.curdir, path) for path in (*named, *mentioned) if path]
+        self._leave_out_ignored(asked_for)
+        self._leave_out_unread({*asked_for, *self._included})
+
+    def _leave_out_unread(self, named: set[str]) -> None:
+        """Keep here the files that are not for Python, unless a flag or a file that is sent names them."""
+        files = list(filter(os.path.isfile, self.stamps))
+        unread = {path for path in files if named.isdisjoint(_list_steps(path)) and is_for_shell(path)}
+        sources = [path for path in files if path not in unread]
+        while sources and unread:
+            words = {word for source in sources for word in _list_file_names(source)}
+            names = {os.path.basename(path) for path in unread}
+            found = names & words
+            found.update(name for word in words if "*" in word for name in fnmatch.filter(names, word))
+            sources = [path for path in unread if os.path.basename(path) in found]
+            unread.difference_update(sources)
+        for path in sorted(unread):
+            del self.stamps[path]
+            self.left_out[UNREAD].append(path)
 
     def _leave_out_ignored(self, named: Sequence[str]) -> None:
         asked_for = {*self._included, *self.offered}
@@ -171,6 +193,13 @@ class WorkingFolder:
         if _is_output_of_launch(path):
             return _LOGS
         return CREDENTIALS if path in self._private or is_credential(path) else ""
+
+
+def _list_file_names(source: str) -> set[str]:
+    """Return the words of a file's texts that may name a file. The end of ``f"{split}.out"`` is a pattern."""
+    words = {word for text in list_texts(source) for word in _FILE_NAME.findall(text)}
+    patterns = {f"*{word}" for word in words if word.startswith(".")}
+    return {word for word in words | patterns if "*" not in word or _SUFFIX.search(word)}
 
 
 def _list_steps(path: str) -> list[str]:

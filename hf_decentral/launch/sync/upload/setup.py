@@ -26,6 +26,7 @@ from hf_decentral.launch.sync.upload.folder import (
     CREDENTIALS,
     EARLIER_RUNS,
     IGNORED,
+    UNREAD,
     USUAL_REASONS,
     WorkingFolder,
 )
@@ -95,9 +96,8 @@ class MachineSetup:
                 self._reasons.setdefault(path, f"the script may resume from it: {resumable.reason}")
                 if path in folder.left_out.get(EARLIER_RUNS, ()):
                     folder.left_out[EARLIER_RUNS].remove(path)
-        held_back = {
-            name: read_stamp(name) for name in (*folder.left_out.get(CREDENTIALS, ()), *folder.ignored)
-        }
+        private = (*folder.left_out.get(CREDENTIALS, ()), *folder.left_out.get(UNREAD, ()), *folder.ignored)
+        held_back = {name: read_stamp(name) for name in private}
         left_out = {path for reason, paths in folder.left_out.items() if reason != IGNORED for path in paths}
         deleted_outputs = inputs.list_deleted_outputs(self._options)
         offer = Offer(folder.stamps, folder.offered, deleted_outputs, held_back, left_out)
