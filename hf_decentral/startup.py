@@ -21,7 +21,23 @@ def _run_hook() -> None:
     for name in sys.modules.keys() - loaded_before:
         if name.partition(".")[0] == package.__name__:
             del sys.modules[name]  # The script must get the real package.
-    run_hook()
+    if not _forget_shadowed_modules(loaded_before):  # such a program cannot import torch either
+        run_hook()
+
+
+def _forget_shadowed_modules(loaded_before: set[str]) -> bool:
+    """Unload the standard modules that the program has its own of, and return whether there are any."""
+    program = sys.argv[0]
+    folder = os.curdir if program in ("", "-c", "-m") else os.path.dirname(os.path.realpath(program))
+    shadowed = []
+    for name in sys.modules.keys() - loaded_before:
+        path = os.path.join(folder, name.partition(".")[0])
+        is_in_file = getattr(getattr(sys.modules[name], "__spec__", None), "has_location", False)
+        if is_in_file and (os.path.isfile(f"{path}.py") or os.path.isfile(f"{path}/__init__.py")):
+            shadowed.append(name)
+    for name in shadowed:
+        del sys.modules[name]
+    return bool(shadowed)
 
 
 # hf_decentral_startup runs this file under this name.
@@ -30,8 +46,10 @@ if __name__ == "startup_hook":
         _run_hook()
     except Exception as error:  # Python would continue, and the script would train without its settings.
         sys.stderr.write(
-            f"hf_decentral: the start-up hook failed ({error!r}), so this worker cannot get its settings. "
+            f"hf_decentral: the start-up hook failed ({error!r}), so this process cannot get its settings. "
             "Put `-m hf_decentral.run` before the script's name, or set HF_DECENTRAL_AUTORUN=0 to run it as "
             "written.\n"
         )
-        os._exit(1)  # SystemExit would be shown as a crash of the interpreter.
+        is_worker = "LOCAL_RANK" in os.environ or "accumadam" in " ".join(sys.argv).lower()
+        if is_worker and sys.argv[0] != "-c":
+            os._exit(1)  # SystemExit would be shown as a crash of the interpreter.

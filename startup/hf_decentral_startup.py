@@ -9,7 +9,9 @@ import sys
 
 def main() -> None:
     """Execute hf_decentral/startup.py, without importing its package, in a process that may train."""
-    has_settings = "LOCAL_RANK" in os.environ and any(name.startswith("DECENTRAL_") for name in os.environ)
+    if os.environ.get("HF_DECENTRAL_AUTORUN", "").lower() in ("0", "false", "no", "off"):
+        return
+    has_settings = any(name.startswith("DECENTRAL_") for name in os.environ)
     has_flag = " --optim accumadam" in " ".join(sys.orig_argv).replace("=", " ").lower()
     # Accelerate promises none of its launcher's variables, so any of them counts.
     is_launched = any(name.startswith(("ACCELERATE_", "HF_DECENTRAL_RUNNING")) for name in os.environ)
@@ -24,8 +26,8 @@ def main() -> None:
         package = find_spec("hf_decentral")
         if package and package.origin:
             run_path(os.path.join(os.path.dirname(package.origin), "startup.py"), run_name="startup_hook")
-        elif os.environ.get("HF_DECENTRAL_AUTORUN", "").lower() not in ("0", "false", "no", "off"):
+        else:
             # As after moving the clone of an editable install. The run may have nothing to do with it.
             os.write(2, b"hf_decentral: the package is gone, so no settings apply. Install it again.\n")
-            if has_settings:
+            if has_settings and "LOCAL_RANK" in os.environ:
                 os._exit(1)

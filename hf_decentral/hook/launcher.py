@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import cache
+from itertools import pairwise
 from pathlib import Path
 
 from hf_decentral.hook.command import PythonCommand, parse_python_command
@@ -18,6 +20,7 @@ ACCELERATE_SWITCHES = frozenset(
     "same_network m module no_python tpu_cluster no_tpu_cluster tpu_use_sudo downcast_bf16 "
     "fp8_use_autocast_during_eval debug use_xpu".split()
 )
+_TRL_CONFIG_PATTERN = re.compile(r"^(?:accelerate_config|config_file):\s+([\"']?)(.+?)\1\s*(?: #.*)?$", re.M)
 
 
 def find_launcher_config() -> Path | None:
@@ -28,7 +31,7 @@ def find_launcher_config() -> Path | None:
     there, which works everywhere.
     """
     for words, folder in list_parent_commands():
-        flags = extract_launcher_flags(words)
+        flags = extract_launcher_flags(words, folder)
         if flags is not None:
             return _find_config_file(flags, folder)
     return None
@@ -76,8 +79,8 @@ def _read_parent_commands_without_proc() -> list[tuple[list[str], Path]]:
     return commands
 
 
-def extract_launcher_flags(argv: Sequence[str]) -> list[str] | None:
-    """Return what follows ``accelerate launch`` on a command line, or None for another program."""
+def extract_launcher_flags(argv: Sequence[str], folder: Path = Path()) -> list[str] | None:
+    """Return what follows ``accelerate launch`` in a command that runs in a folder; None for another one."""
     for index, word in enumerate(argv[:5]):
         program = Path(word).name.removesuffix(".exe")
         rest = list(argv[index + 1 :])
@@ -87,11 +90,24 @@ def extract_launcher_flags(argv: Sequence[str]) -> list[str] | None:
         if program == "accelerate-launch" or module.endswith("accelerate.commands.launch"):
             return rest
         # TRL's command calls the launcher as a function, so no parent process is `accelerate launch`.
-        if program == "trl" and "--accelerate_config" in rest[:-1]:
-            config = rest[rest.index("--accelerate_config") + 1]
-            # A name without a suffix stands for one of the files that come with TRL.
-            return ["--config_file", config] if Path(config).suffix else None
+        if program == "trl":
+            return _extract_trl_flags(rest, folder)
     return None
+
+
+def _extract_trl_flags(words: list[str], folder: Path) -> list[str] | None:
+    """Return the config file that TRL passes to the launcher, from its flags or from its own ``--config``."""
+    values = dict(pairwise(part for word in words for part in word.split("=", 1)))
+    config = values.get("--accelerate_config") or values.get("--config_file")
+    if not config and "--config" in values:
+        with suppress(OSError):
+            text = (folder / values["--config"]).read_text("utf-8-sig", "replace")
+            found = _TRL_CONFIG_PATTERN.search(text)
+            config = found and found[2]
+    if not config:
+        return []
+    # Any other name stands for one of the files that come with TRL.
+    return ["--config_file", config] if Path(config).suffix or (folder / config).is_file() else None
 
 
 def _find_config_file(flags: Sequence[str], folder: Path) -> Path | None:

@@ -26,6 +26,7 @@ from hf_decentral.hook.settings import (
     find_setting_sources,
     has_optim_setting,
     is_deepspeed_runner,
+    list_method_variables,
     pack_settings_for_nodes,
     unpack_forwarded_settings,
 )
@@ -109,7 +110,7 @@ def _do_settings_require_restart(command: PythonCommand) -> bool:
         return False
 
     has_only_minor_settings = not any(requires_restart.values())
-    if has_only_minor_settings:
+    if has_only_minor_settings or _is_packed(command):
         mark_worker(None)
         return False
 
@@ -120,6 +121,11 @@ def _do_settings_require_restart(command: PythonCommand) -> bool:
         )
         return False
     return True
+
+
+def _is_packed(command: PythonCommand) -> bool:
+    """Return whether a program is a folder, an archive or bytecode, which only Python itself can run."""
+    return os.path.exists(command.program) and not is_source_or_module(command)
 
 
 def _does_resume_require_restart(command: PythonCommand) -> bool:
@@ -157,6 +163,13 @@ def _warn_if_settings_unread(sources: Sequence[str]) -> None:
     )
 
 
+def _warn_if_trained_without_launcher(variables: Sequence[str]) -> None:
+    """Warn at the end of a process that no launcher has started, if it has set up a training."""
+    state = getattr(sys.modules.get("accelerate.state"), "PartialState", None)
+    if getattr(state, "_shared_state", None) and read_marker() is None:
+        _warn_if_settings_unread(variables)
+
+
 def describe_misspelt_optim(arguments: Sequence[str]) -> str:
     """Return a hint if ``--optim`` is nearly our optimizer's name. The script may still know that name."""
     optim = find_optim_flag(arguments)
@@ -179,12 +192,16 @@ class _TrainingImportWatcher:
             import_module("hf_decentral.script_patches.unpatched").guard_resume_request()
 
 
+def _is_launcher_or_tool() -> bool:
+    command = parse_python_command(sys.orig_argv[1:])
+    return command is not None and bool(_LAUNCHER_OR_TOOL_PATTERN.match(Path(command.program).name))
+
+
 def _may_ignore_resume_request() -> bool:
     """Return whether a process that runs as written is asked to resume, should it train."""
     if not os.environ.get(RESUME_VARIABLE) or _is_hook_disabled():
         return False
-    command = parse_python_command(sys.orig_argv[1:])
-    if command is not None and _LAUNCHER_OR_TOOL_PATTERN.match(Path(command.program).name):
+    if _is_launcher_or_tool():
         return False
     marker = read_marker()
     return marker is None or not marker.holds_rank or marker.pid == os.getpid()
@@ -206,6 +223,8 @@ def run_hook() -> None:
     must_read_settings_itself = not had_marker and read_marker() is not None
     if must_read_settings_itself:
         atexit.register(_warn_if_settings_unread, list(find_setting_sources()))
+    elif not had_marker and list_method_variables() and not _is_launcher_or_tool():
+        atexit.register(_warn_if_trained_without_launcher, list_method_variables())
     hint = describe_misspelt_optim(sys.orig_argv)
     if hint:
         sys.stderr.write(hint)

@@ -14,6 +14,7 @@ from hf_decentral.hook.launcher import extract_launcher_flags, find_launcher_con
 
 # DeepSpeed's launcher forwards only variables with certain prefixes to other nodes. PYTHON is one of those.
 _FORWARDED_VARIABLE = "PYTHON_HF_DECENTRAL_SETTINGS"
+_RANK_VARIABLES = "LOCAL_RANK", "OMPI_COMM_WORLD_RANK", "PMI_RANK", "MV2_COMM_WORLD_RANK"
 RESUME_VARIABLE = "HF_DECENTRAL_RESUME"
 # The next three patterns match the settings that change a run by themselves, and so cause a restart. They are
 # loose on purpose: a misspelt name must reach the settings parser, which reports it.
@@ -47,15 +48,22 @@ def read_ascii_characters(path: str) -> str | None:
 
 
 def _is_started_by_launcher() -> bool:
-    # The forwarded variable also counts, because mpirun and srun set no LOCAL_RANK.
-    if "LOCAL_RANK" in os.environ or _FORWARDED_VARIABLE in os.environ:
+    if any(name in os.environ for name in (*_RANK_VARIABLES, _FORWARDED_VARIABLE)):
+        return True
+    # Slurm gives these to the shell of a batch script too, which is no step.
+    is_batch_script = "SLURM_JOB_ID" in os.environ and "SLURM_STEP_ID" not in os.environ
+    if "SLURM_PROCID" in os.environ and os.environ.get("SLURM_NTASKS", "1") != "1" and not is_batch_script:
         return True
     # With a single process, `accelerate launch` sets no rank either, so look at the parent's command line.
     parents = list_parent_commands()
     if not parents:
         return False
-    parent_argv, _ = parents[0]
-    return extract_launcher_flags(parent_argv) is not None
+    return extract_launcher_flags(*parents[0]) is not None
+
+
+def list_method_variables() -> list[str]:
+    """Return the variables that would change a run by themselves, if a launcher had started it."""
+    return [name for name, value in os.environ.items() if value and _RESTART_VARIABLE_PATTERN.match(name)]
 
 
 def find_setting_sources(is_launcher: bool = False) -> dict[str, bool]:

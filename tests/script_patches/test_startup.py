@@ -2,10 +2,12 @@
 
 import json
 import os
+import py_compile
 import shutil
 import subprocess
 import sys
 import venv
+import zipapp
 from pathlib import Path
 
 import pytest
@@ -65,6 +67,33 @@ def test_it_leaves_other_processes_alone(worker, change):
     if worker["LOCAL_RANK"] is None:
         del worker["LOCAL_RANK"]
     assert restart.build_reexec_arguments(["train.py"]) is None
+
+
+@pytest.mark.parametrize(
+    ("variables", "is_worker"),
+    [
+        ("SLURM_PROCID=0 SLURM_NTASKS=4 SLURM_JOB_ID=7 SLURM_STEP_ID=0", True),
+        ("OMPI_COMM_WORLD_RANK=1", True),
+        ("PMI_RANK=0", True),
+        ("SLURM_PROCID=0 SLURM_NTASKS=4 SLURM_JOB_ID=7", False),  # the batch script's own shell
+        ("SLURM_PROCID=0 SLURM_NTASKS=1 SLURM_JOB_ID=7 SLURM_STEP_ID=0", False),
+    ],
+)
+def test_a_task_of_srun_or_mpirun_is_a_worker(worker, variables, is_worker):
+    del worker["LOCAL_RANK"], worker["TORCHELASTIC_RUN_ID"]
+    worker.update(word.split("=") for word in variables.split())
+    assert restart.build_reexec_arguments(["train.py"]) == ([*RUN, "train.py"] if is_worker else None)
+
+
+@pytest.mark.parametrize(
+    "flags", ["--config r.yaml", "--config_file=job.yaml", "--config none.yaml --accelerate_config job.yaml"]
+)
+def test_trl_names_the_launchers_file_in_a_flag_or_in_its_recipe(tmp_path, flags):
+    (tmp_path / "r.yaml").write_bytes(
+        b"# accelerate_config: old.yaml\r\naccelerate_config: 'job.yaml'  # new\r\n"
+    )
+    words = ["python", "/venv/bin/trl", "sft", *flags.split()]
+    assert launcher.extract_launcher_flags(words, tmp_path) == ["--config_file", "job.yaml"]
 
 
 @pytest.mark.parametrize(
@@ -317,3 +346,41 @@ def test_the_hook_needs_no_other_package_and_stops_the_worker_if_it_fails(tmp_pa
     assert launch("stock.yaml", DECENTRAL_TOPOLOGY="aer")[:2] == (1, "")
     status, _, error = launch("stock.yaml")
     assert status == 0 and "Install it again" in error
+
+
+@pytest.mark.processes
+def test_other_programs_run_and_say_what_they_have_ignored(tmp_path):
+    venv.create(tmp_path / "venv", symlinks=True)
+    [site] = tmp_path.glob("venv/lib/*/site-packages")
+    shutil.copytree(ROOT / "startup", site, dirs_exist_ok=True)
+    (site / "a.pth").write_text(str(ROOT))
+    files = {"app/__main__.py": "print('ran')", "own/main.py": "import ast", "own/ast.py": "print('ran')"}
+    files |= {"alone/train.py": "import accelerate.state", "alone/accelerate/__init__.py": "print('ran')"}
+    files["alone/accelerate/state.py"] = "class PartialState: _shared_state = {'device': 'cpu'}"
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    zipapp.create_archive(tmp_path / "app")
+    py_compile.compile(tmp_path / "app/__main__.py", tmp_path / "app.pyc")
+
+    def run(*words, **variables):
+        command = [tmp_path / "venv/bin/python", *words]
+        ended = subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True)
+        assert (ended.returncode, ended.stdout) == (0, "ran\n"), ended.stderr
+        return ended.stderr
+
+    for program in ("app", "app.pyz", "app.pyc"):
+        assert "did not read the settings in DECENTRAL_METHOD" in run(
+            program, LOCAL_RANK="0", DECENTRAL_METHOD="auto"
+        )
+    assert not run("own/main.py", LOCAL_RANK="0", DECENTRAL_METHOD="auto")
+    assert "did not read the settings in DECENTRAL_METHOD" in run("alone/train.py", DECENTRAL_METHOD="auto")
+    assert not run("app", DECENTRAL_METHOD="auto")
+
+    # A package without its hook.
+    (site / "a.pth").unlink()
+    (site / "hf_decentral").mkdir()
+    (site / "hf_decentral/__init__.py").touch()
+    shutil.copy(ROOT / "hf_decentral/startup.py", site / "hf_decentral")
+    assert "hook failed" in run("-c", "print('ran')", ACCELERATE_USE_CPU="1")
+    assert not run("app", ACCELERATE_USE_CPU="1", LOCAL_RANK="0", HF_DECENTRAL_AUTORUN="0")
