@@ -68,8 +68,7 @@ class ReproduceCommand(ReproduceSettings):
             _check_user_script(experiment, experiment.script, self.dry_run)
 
         console = make_console()
-        if experiment.task == "translation":
-            self._check_translation_data(experiment, console)
+        self._check_data(experiment, console)
         if self._should_choose_link_bandwidth(experiment):
             experiment = fit_link(experiment, console, self.dry_run)
 
@@ -109,14 +108,15 @@ class ReproduceCommand(ReproduceSettings):
         matches = get_close_matches(flag.lstrip("-"), candidates, n=1, cutoff=0.7)
         return f"Did you mean --{matches[0]}? {advice}" if matches else advice
 
-    def _check_translation_data(self, experiment: Experiment, console: Console) -> None:
-        """Say which languages the runs translate, or raise the error that they would meet in the data."""
-        from hf_decentral.tools.experiments.data_notes import check_pairs  # imported late for a fast --help
+    def _check_data(self, experiment: Experiment, console: Console) -> None:
+        """Name the runs' files and languages, or raise the error that they would meet in the data."""
+        from hf_decentral.tools.experiments import data_notes  # imported late for a fast --help
 
         if experiment.begun_runs:
             return  # runs that have begun keep their languages, and the report names them
         try:
-            notes = check_pairs(experiment)
+            notes = data_notes.check_pairs(experiment) if experiment.task == "translation" else []
+            notes += data_notes.describe_local_files(experiment)
         except DecentralizedError:
             # A dry run only notes problems, and other machines may have data that this one lacks.
             if self.dry_run or self.submit or experiment.hosts > 1:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import islice
+from itertools import chain, islice
+from pathlib import Path
 
 from hf_decentral.errors import DecentralizedError
 from hf_decentral.tools.experiments import translation_languages
@@ -18,10 +19,11 @@ from hf_decentral.tools.experiments.experiment import (
     is_flag_on,
 )
 from hf_decentral.tools.experiments.resume import RunFolderState
-from hf_decentral.tools.text import corpus, hub, pairs
+from hf_decentral.tools.text import corpus, folders, hub, pairs
 from hf_decentral.tools.text.direction import DEFAULT_SOURCE, DEFAULT_TARGET, Direction
-from hf_decentral.tools.text.held_out import check_enough_to_hold_out
+from hf_decentral.tools.text.held_out import check_enough_to_hold_out, describe_overlap
 from hf_decentral.tools.text.languages import UNKNOWN, describe_direction
+from hf_decentral.tools.text.token_files import TokenFiles, find_token_files
 from hf_decentral.utils.log import format_with_unit
 
 Values = Mapping[str, object]
@@ -29,6 +31,7 @@ _WITHOUT_VALIDATION_PAIRS = ("hold_out", "paper_protocol", "time_only")
 _MANY_EPOCHS = 10
 _ANSWER_SECONDS = 10
 _MOST_BYTES = 20_000_000  # to read, so that a dry run stays quick
+_MOST_PAIRS = 200_000
 
 
 def list_data_notes(experiment: Experiment) -> list[str]:
@@ -84,6 +87,8 @@ def list_unreachable_downloads(experiment: Experiment, runs: Sequence[RunFolderS
 
 def _check_local_data(experiment: Experiment, values: Values, name: str) -> Iterator[str]:
     if experiment.task == "gpt2":
+        if _find_token_files(values):
+            return
         texts = corpus.open_corpus(name, str(values.get("text_column") or "text")).documents(0)
         contexts = _get_count(values, "batch_size", GPT2_BATCH_SIZE) * experiment.workers
         contexts *= _get_count(values, "gradient_accumulation_steps", 1)
@@ -104,6 +109,38 @@ def _check_local_data(experiment: Experiment, values: Values, name: str) -> Iter
         step_tokens = _get_count(values, "max_tokens")
     steps = 1 if experiment.seconds else _get_count(values, "max_steps", 1)
     yield from _check_size(name, texts, steps * step_tokens)
+
+
+def describe_local_files(experiment: Experiment) -> list[str]:
+    """Return sentences that name the files of each split, and the held-out pairs that are trained on.
+
+    Raises:
+        DataError, SettingsError: the runs would fail on the data.
+    """
+    values = experiment.merge_with_recipe(experiment.list_jobs()[0].flags)
+    overlap = ""
+    files: Mapping[str, Sequence[Path]] = {}
+    if experiment.task == "translation":
+        found = translation_languages.find_direction(values)
+        files = {split: list(chain(*groups)) for split, groups in _find_files(values, found).items()}
+        splits = _open_pairs(values, found)
+        overlap = describe_overlap(islice(splits.pop("train", ()), _MOST_PAIRS), splits)
+    elif tokens := _find_token_files(values):
+        files = {"train": tokens.train, "validation": tokens.valid}
+    elif values.get("dataset") not in (None, "tiny"):
+        name = str(values["dataset"])
+        path = hub.locate_dataset(name)
+        if path.exists() and not hub.is_save_to_disk_folder(path):
+            files = corpus.open_corpus(name, str(values.get("text_column") or "text")).paths
+    if not files:
+        return []
+    folder = Path(os.path.commonpath([path.absolute().parent for own in files.values() for path in own]))
+    return list(filter(None, [f"The files are {folders.describe_splits(folder, files)}.", overlap]))
+
+
+def _find_token_files(values: Values) -> TokenFiles | None:
+    trains_tokenizer = str(values.get("tokenizer") or "bpe:").startswith("bpe:")
+    return find_token_files(str(values.get("dataset") or ""), trains_tokenizer)
 
 
 def check_pairs(experiment: Experiment) -> list[str]:
@@ -146,8 +183,12 @@ def _check_prefix(values: Values, found: Direction) -> Iterator[str]:
 
 
 def _open_pairs(values: Values, found: Direction) -> dict[str, Iterator[list[str]]]:
+    return {split: pairs.read_local_pairs(own, found) for split, own in _find_files(values, found).items()}
+
+
+def _find_files(values: Values, found: Direction) -> dict[str, list[tuple[Path, ...]]]:
     text = {name: str(value) for name, value in values.items() if value is not None}
-    return pairs.open_local_pairs(
+    return pairs.find_local_files(
         found,
         text.get("dataset_name"),
         text.get("dataset_config_name"),

@@ -15,15 +15,16 @@ from hf_decentral.tools.experiments.kept_flags import read_saved_flags
 from hf_decentral.tools.experiments.translation_scores import check_scoring
 from hf_decentral.tools.text import load_pairs
 from hf_decentral.tools.text.direction import Direction
-from hf_decentral.tools.text.held_out import hold_out_missing_splits
+from hf_decentral.tools.text.held_out import describe_overlap, hold_out_missing_splits
 from hf_decentral.tools.text.languages import describe_direction
+from hf_decentral.tools.text.pair_cache import compute_once
 from hf_decentral.tools.text.paper_protocol import hold_out_training_pairs
 from hf_decentral.tools.text.readers import read_json_object
 
 logger = logging.getLogger(__name__)
 
-# The rules for reading and holding out pairs, which a resumed run keeps. Release 0.8.0 had version 1.
-DATA_VERSION = 2
+# The rules for reading and holding out pairs, which a resumed run keeps: 1 in 0.8.0, and 2 in 0.10.0.
+DATA_VERSION = 3
 # A run records checksums of its first pairs, and of as many that are spread evenly.
 _SAMPLED_PAIRS = 32
 _MIN_COMMON_PAIRS = 8  # Unrelated data may have a few short pairs in common.
@@ -66,8 +67,11 @@ def read_pairs(settings: Any) -> dict[str, Any]:
             "expected pairs to score",
             "give pairs that the model was not trained on as --test_file",
         )
+    overlap = _describe_overlap(splits)  # on all workers, which would otherwise wait in a collective
     if settings.process_index == 0:
         _log_pairs(direction, splits)
+        if overlap:
+            logger.warning("%s", overlap)
     return splits
 
 
@@ -87,6 +91,7 @@ def _load_pairs(settings: Any) -> tuple[dict[str, Any], Direction]:
         limit=settings.max_samples,
         revision=settings.dataset_revision,
         strict=strict,
+        as_stored=settings.data_version < 3,
     )
     first_split = pairs.get("train") or next(iter(pairs.values()))
     texts = first_split[: translation_languages.SAMPLE_PAIRS]
@@ -119,10 +124,26 @@ def _sample_training_pairs(train: Any) -> str:
     return " ".join(sorted(set(_hash_pairs(train.select(sorted(indices))))))
 
 
-def _hash_pairs(split: Any) -> Iterator[str]:
+def _iterate_pairs(split: Any) -> Iterator[tuple[str, str]]:
     for batch in split.iter(batch_size=10_000):
-        for source, target in zip(batch["source"], batch["target"], strict=True):
-            yield xxhash.xxh64_hexdigest(f"{source}\t{target}".encode())
+        yield from zip(batch["source"], batch["target"], strict=True)
+
+
+def _hash_pairs(split: Any) -> Iterator[str]:
+    return (
+        xxhash.xxh64_hexdigest(f"{source}\t{target}".encode()) for source, target in _iterate_pairs(split)
+    )
+
+
+def _describe_overlap(splits: Mapping[str, Any]) -> str:
+    names = ["validation", "test"] if find_scored_split(splits) == "test" else ["validation"]
+    held_out = {name: list(_iterate_pairs(splits[name])) for name in names if name in splits}
+    if "train" not in splits or not held_out:
+        return ""
+    key = {"value": "overlap", "pairs": held_out}
+    return str(
+        compute_once(splits["train"], lambda rows: describe_overlap(_iterate_pairs(rows), held_out), key)
+    )
 
 
 def _check_model_has_not_seen_held_out_pairs(settings: Any, pairs: dict[str, Any]) -> None:

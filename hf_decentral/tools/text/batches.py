@@ -26,8 +26,11 @@ from torch.utils.data import Sampler
 from hf_decentral.errors import DataError, out_of_range_error
 from hf_decentral.tools.text.corpus import Corpus
 from hf_decentral.tools.text.packing import Tokens, tokenize
+from hf_decentral.tools.text.token_files import TokenShards
 
 IntArray = npt.NDArray[np.int64]
+Order = IntArray | range
+"""Where an epoch's contexts start, modulo the number of possible starts."""
 
 DEPTH = 4
 """Batches that are read at once. A network disk answers several requests in the time of one."""
@@ -83,7 +86,7 @@ class PackedSequenceBatches(Iterator[torch.Tensor]):
 
     def __init__(
         self,
-        tokens: Tokens,
+        tokens: Tokens | TokenShards,
         block_size: int,
         batch_size: int | Fraction,
         *,
@@ -102,7 +105,9 @@ class PackedSequenceBatches(Iterator[torch.Tensor]):
         cycle_contexts, cycle_batches = Fraction(workers * batch_size).as_integer_ratio()
         if contexts < cycle_contexts:
             raise _make_too_little_text_error("training", contexts, cycle_contexts, block_size, workers)
-        self.contexts: Tokens = tokens[: contexts * block_size].reshape(contexts, block_size)
+        self._tokens = tokens
+        self._contexts = contexts
+        self._block_size = block_size
         self.batch_size = batch_size
         self.worker = worker
         self.workers = workers
@@ -112,8 +117,9 @@ class PackedSequenceBatches(Iterator[torch.Tensor]):
         self._order = self._shuffle_sequence_order()
         self._reader: ReadAhead[tuple[int, int], Tokens] = ReadAhead()
 
-    def _shuffle_sequence_order(self) -> IntArray:
-        return np.random.default_rng((self.seed, self.epoch)).permutation(len(self.contexts))
+    def _shuffle_sequence_order(self) -> Order:
+        order = np.random.default_rng((self.seed, self.epoch)).permutation(self._contexts)
+        return np.multiply(order, self._block_size, out=order)
 
     def __next__(self) -> torch.Tensor:
         if self.taken == self.per_epoch:
@@ -126,12 +132,17 @@ class PackedSequenceBatches(Iterator[torch.Tensor]):
         contexts = self._reader.take(keys, partial(self._read_batch, self._order))
         return torch.from_numpy(contexts.astype(np.int64))
 
-    def _read_batch(self, order: IntArray, epoch_and_number: tuple[int, int]) -> Tokens:
+    def _read_batch(self, order: Order, epoch_and_number: tuple[int, int]) -> Tokens:
         first, end = _get_batch_index_range(epoch_and_number[1] * self.workers + self.worker, self.batch_size)
-        return self._read_contexts(order[first:end])
+        modulus = self._count_starts()
+        starts = np.array([start % modulus for start in order[first:end]], np.int64)
+        return self._read_contexts(starts)
 
-    def _read_contexts(self, drawn: IntArray) -> Tokens:
-        return self.contexts[drawn]
+    def _read_contexts(self, starts: IntArray) -> Tokens:
+        return self._tokens[starts[:, None] + np.arange(self._block_size)]
+
+    def _count_starts(self) -> int:
+        return self._contexts * self._block_size
 
     def state_dict(self) -> dict[str, Any]:
         """Return the epoch, and the number of sequences that all workers together have consumed in it."""
@@ -152,13 +163,36 @@ class PackedSequenceBatches(Iterator[torch.Tensor]):
 class RandomOffsetBatches(PackedSequenceBatches):
     """Batches whose contexts start at any token, drawn with replacement."""
 
-    def _shuffle_sequence_order(self) -> IntArray:
-        count, block_size = self.contexts.shape
-        generator = np.random.default_rng((self.seed, self.epoch))
-        return np.asarray(generator.integers((count - 1) * block_size + 1, size=count))
+    def _count_starts(self) -> int:
+        return (self._contexts - 1) * self._block_size + 1
 
-    def _read_contexts(self, drawn: IntArray) -> Tokens:
-        return np.asarray(self.contexts.reshape(-1)[drawn[:, None] + np.arange(self.contexts.shape[1])])
+    def _shuffle_sequence_order(self) -> Order:
+        generator = np.random.default_rng((self.seed, self.epoch))
+        return np.asarray(generator.integers(self._count_starts(), size=self._contexts))
+
+
+class StridedBatches(PackedSequenceBatches):
+    """Batches whose order is computed and not stored, so that billions of tokens start at once.
+
+    An epoch walks through the contexts with a random stride that reaches each of them once.
+    """
+
+    def _shuffle_sequence_order(self) -> Order:
+        # Whole contexts, unless a subclass lets them start at any token.
+        unit = math.gcd(self._count_starts(), self._block_size)
+        count = self._count_starts() // unit
+        generator = np.random.default_rng((self.seed, self.epoch))
+        first = int(generator.integers(count))
+        stride = max(
+            1, int(count * generator.uniform(0.37, 0.39))
+        )  # near the golden section, which spreads best
+        while math.gcd(stride, count) != 1:
+            stride += 1
+        return range(unit * first, unit * (first + stride * self._contexts), unit * stride)
+
+
+class StridedOffsetBatches(StridedBatches, RandomOffsetBatches):
+    """The same with contexts that start at any token."""
 
 
 class StreamBatches(Iterator[torch.Tensor]):
@@ -250,7 +284,7 @@ class StreamBatches(Iterator[torch.Tensor]):
 
 
 def make_validation_batches(
-    tokens: Tokens, block_size: int, batch_size: int, *, worker: int, workers: int, limit: int
+    tokens: Tokens | TokenShards, block_size: int, batch_size: int, *, worker: int, workers: int, limit: int
 ) -> list[torch.Tensor]:
     """Return this worker's share of the validation batches. Every run gets the same sequences, whatever its
     seed.
@@ -267,9 +301,10 @@ def make_validation_batches(
         raise _make_too_little_text_error("validation", 0, 1, block_size, 1)
     count = min(limit, contexts) if limit else contexts
     chosen = np.linspace(0, contexts - 1, count).round().astype(np.int64)[worker::workers]
-    rows = tokens[: contexts * block_size].reshape(contexts, block_size)
-    starts = range(0, len(chosen), batch_size)
-    return [torch.from_numpy(rows[chosen[start : start + batch_size]].astype(np.int64)) for start in starts]
+    indices = (chosen[start : start + batch_size, None] for start in range(0, len(chosen), batch_size))
+    return [
+        torch.from_numpy(tokens[own * block_size + np.arange(block_size)].astype(np.int64)) for own in indices
+    ]
 
 
 def read_validation_tokens(

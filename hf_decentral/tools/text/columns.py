@@ -31,12 +31,14 @@ class ColumnSelection:
             ``English``, and the columns may be nested in a ``translation`` column.
         advice: the last line of the error for a missing column.
         strict: refuse irregular rows of a table. False reads them as the runs of release 0.8.0 did.
+        as_stored: read a prepared corpus as the runs of release 0.10.0 did; see ``load_pairs``.
     """
 
     names: tuple[str, ...]
     languages: bool = False
     advice: str = TEXT_ADVICE
     strict: bool = True
+    as_stored: bool = False
 
     def find_matching_key(self, name: str, keys: Collection[str]) -> str:
         """Return the key that matches ``name`` regardless of case, or ``name`` if none or several do."""

@@ -13,8 +13,8 @@ import itertools
 import math
 import sys
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -30,6 +30,8 @@ TINY = Path(__file__).parent / "tiny" / "text.txt"
 SUFFIXES = (".txt", ".jsonl", ".parquet")
 # Read beside .txt files, or alone. Beside tables, Markdown is usually their documentation.
 MARKDOWN = (".md", ".markdown")
+# WikiText's plain text.
+OTHER_TEXT = (".raw", ".tokens")
 # Splits to validate on, the best first; test data serves where there is no other.
 HELD_OUT = ("validation", "valid", "val", "dev", "test")
 # Part of the fingerprint of local files. Increase it when the same files would give other documents.
@@ -70,6 +72,7 @@ class Corpus:
     size: int | None = None  # number of `documents`, if known without reading them
     commit: str | None = None  # of a dataset that was downloaded from the Hub
     files: Sequence[CorpusFile] = ()  # those of `documents`, in order, if they are known
+    paths: Mapping[str, Sequence[Path]] = field(default_factory=dict)  # of each split of a local dataset
 
     def iter_train_documents(self, fraction: float, skip: int = 0) -> Iterator[tuple[int, str]]:
         """Yield the index and text of each training document, starting at index ``skip``."""
@@ -230,6 +233,7 @@ def _open_local_corpus(name: str, path: Path, column: str) -> Corpus:
         files=[
             CorpusFile(partial(_iter_nonblank_documents, file, column), file.stat().st_size) for file in train
         ],
+        paths={"train": train, "validation": valid},
     )
 
 
@@ -264,7 +268,9 @@ def _select_document_files(folder: Path) -> list[Path]:
         if not (folders.is_readme_or_license(file) and decoding.get_extension(file) in MARKDOWN)
     ]
     preferred = (*SUFFIXES, *MARKDOWN) if folders.select_files_by_extension(visible, (".txt",)) else SUFFIXES
-    if files := folders.select_files_by_extension(visible, preferred, readers.EXTENSIONS, MARKDOWN):
+    if files := folders.select_files_by_extension(
+        visible, preferred, readers.EXTENSIONS, OTHER_TEXT, MARKDOWN
+    ):
         folders.warn_about_skipped_files(folder, visible, files)
     return files
 
@@ -274,7 +280,8 @@ def _list_data_files(path: Path) -> list[Path]:
     if path.is_dir():
         files = _select_document_files(path)
     else:
-        files = [path] if decoding.get_extension(path) in (*SUFFIXES, *MARKDOWN, *readers.EXTENSIONS) else []
+        extensions = (*SUFFIXES, *MARKDOWN, *OTHER_TEXT, *readers.EXTENSIONS)
+        files = [path] if decoding.get_extension(path) in extensions else []
     if not files:
         raise DataError(
             f"{str(path)!r} holds no text, or has an unsupported extension",

@@ -5,6 +5,7 @@ tables; failing those, Markdown. A file without a split in its name is training 
 
 Pairs come from tables, else from one file for each language, else from .txt files, which go second if they
 are named as a split. A file without a split in its name counts only if no file is named "train".
+Of several test sets, or several stages of one corpus, one is read.
 
 Hidden files, READMEs and licences are ignored. Empty and other files are skipped with a warning.
 """
@@ -12,11 +13,13 @@ Hidden files, READMEs and licences are ignored. Empty and other files are skippe
 from __future__ import annotations
 
 import logging
+import os
 import re
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 
 from hf_decentral.tools.text import decoding
+from hf_decentral.utils.log import format_with_unit
 
 logger = logging.getLogger(__name__)
 
@@ -32,6 +35,12 @@ _NOTICES = ("readme", "license", "licence", "notice")
 _EXPLICIT = re.compile(r"(?:^|\.)(train|validation|valid|val|dev|test)(?:[-_]?\d[^.]*)?(?=\.)")
 # wiki_test.txt and test/a.txt, but also test-drive.txt
 _WORD = re.compile(rf"(?<![^\W\d_])({'|'.join(SPLIT_WORDS)})(?![^\W\d_])")
+# The test sets of WMT, IWSLT and FLORES.
+_TEST_SET = re.compile(r"(?<![a-z])(?:(?P<test>newstest|tst|devtest)|newsdev)(?![a-z])")
+_YEAR = re.compile(r"(?<!\d)(?:19|20)\d\d(?!\d)")
+_SHARD = re.compile(r"(?:[-_.]?(?:part|shard))?[-_.]?(?<!\d)(?!(?:19|20)\d\d(?!\d))\d+(?:-of-\d+(?:-\w+)?)?")
+# What the scripts of Moses, subword-nmt and SentencePiece are run to add: train.tok.clean.bpe.32000.en
+_STAGE = re.compile(r"\.(?:tok|clean|lc|tc|true|norm|(?:bpe|spm?)(?:\.?\d+k?)?)(?=\.|$)|^bpe\.")
 
 
 def list_files(folder: Path) -> list[Path]:
@@ -120,16 +129,52 @@ def assign_text_splits(
     return train, valid or test
 
 
-def assign_translation_splits(folder: Path, files: list[Path]) -> dict[str, list[Path]]:
-    """Assign a folder's translation files to the train, validation and test splits by their names."""
+def drop_working_folders(folder: Path, files: list[Path], is_data: Callable[[Path], bool]) -> list[Path]:
+    """Return the files without those in a subfolder beside a training file, unless that is named as a split.
+
+    A script that prepares a corpus keeps its earlier stages there.
+    """
+    complete = {
+        file.parent for file in files if is_data(file) and _infer_split(file.parent, file)[0] == "train"
+    }
+    kept = []
+    for file in files:
+        above = next((own for own in reversed(file.parent.parents) if own in complete), None)
+        if above is None or _WORD.search(file.relative_to(above).parts[0].lower()):
+            kept.append(file)
+    return kept
+
+
+def assign_translation_splits(folder: Path, files: list[Path], merges_sets: bool) -> dict[str, list[Path]]:
+    """Assign a folder's translation files to the train, validation and test splits by their names.
+
+    With ``merges_sets``, all test sets and all stages of a corpus are read, as release 0.10.0 did.
+    """
     splits: dict[str, list[Path]] = {"train": [], "validation": [], "test": [], "": []}
     originals: dict[Path, Path] = {}
-    for file in files:
-        original = originals.setdefault(decoding.strip_compression_suffix(file).with_suffix(""), file)
+    by_stage = (
+        files if merges_sets else sorted(files, key=lambda file: len(_STAGE.findall(file.name.lower())))
+    )
+    for file in by_stage:
+        corpus = decoding.strip_compression_suffix(file).with_suffix("")
+        split = _infer_split(folder, file)[0]
+        if not merges_sets:
+            corpus = corpus.with_name(_STAGE.sub("", corpus.name))
+            if not split and (known := _TEST_SET.search(file.name.lower())):
+                split = "test" if known["test"] else "validation"
+        original = originals.setdefault(corpus, file)
         if original == file:
-            splits[_infer_split(folder, file)[0]].append(file)
+            splits[split].append(file)
         else:
             warn_about_files(folder, [file], f"not read, because it looks like a copy of {original.name}")
+    if not merges_sets:
+        tests = _group_by_set(folder, splits["test"])
+        validations = _group_by_set(folder, splits["validation"])
+        splits["test"] = tests.pop() if tests else []
+        spare = validations or tests  # as newstest2013 is beside newstest2014
+        splits["validation"] = spare.pop() if spare else []
+        unread = [file for own in (*validations, *tests) for file in own]
+        warn_about_files(folder, unread, "not read; to use one, give it as --test_file or --validation_file")
     unnamed = splits.pop("")
     if splits["train"]:
         warn_about_files(folder, unnamed, "not read; put one of train, valid and test in the name")
@@ -139,10 +184,34 @@ def assign_translation_splits(folder: Path, files: list[Path]) -> dict[str, list
     return {split: paths for split, paths in splits.items() if paths}
 
 
+def _group_by_set(folder: Path, files: Sequence[Path]) -> list[list[Path]]:
+    """Return the shards of each test set. The preferred set is last: one without a year, or the newest."""
+    sets: dict[tuple[str, int, str], list[Path]] = {}
+    for file in files:
+        *parents, name = map(str.lower, file.relative_to(folder).parts)
+        named_folder = next(filter(_WORD.search, parents), None)
+        has_own_name = _WORD.search(name) or _TEST_SET.search(name)
+        key = named_folder if named_folder and not has_own_name else _SHARD.sub("", name)
+        sets.setdefault((max(_YEAR.findall(key), default="none"), -len(key), key), []).append(file)
+    return [sets[key] for key in sorted(sets)]
+
+
+def count_bytes(files: Iterable[Path]) -> int:
+    """Return the size of some files."""
+    return sum(file.stat().st_size for file in files)
+
+
+def describe_splits(folder: Path, splits: Mapping[str, Sequence[Path]]) -> str:
+    """Return which files serve as which split, and their size."""
+    return "; ".join(
+        f"{split}: {_format_file_names(folder, files)} ({format_with_unit(count_bytes(files), 'B')})"
+        for split, files in splits.items()
+        if files
+    )
+
+
 def _log_splits(folder: Path, splits: Mapping[str, Sequence[Path]]) -> None:
-    """Log which files serve as which split."""
-    parts = (f"{split}: {_format_file_names(folder, files)}" for split, files in splits.items() if files)
-    logger.info("%s: %s", folder, "; ".join(parts))
+    logger.info("%s: %s", folder, describe_splits(folder, splits))
 
 
 def warn_about_files(folder: Path, files: Sequence[Path], problem: str) -> None:
@@ -154,7 +223,7 @@ def warn_about_files(folder: Path, files: Sequence[Path], problem: str) -> None:
 
 
 def _format_file_names(folder: Path, files: Sequence[Path], max_names: int = 3) -> str:
-    names = ", ".join(str(file.relative_to(folder)) for file in files[:max_names])
+    names = ", ".join(os.path.relpath(file, folder) for file in files[:max_names])
     return names if len(files) <= max_names else f"{names} and {len(files) - max_names} more"
 
 

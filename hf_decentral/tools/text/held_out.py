@@ -6,7 +6,7 @@ import hashlib
 import logging
 import re
 import unicodedata
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -54,6 +54,16 @@ def hold_out_missing_splits(splits: Mapping[str, Any], *, keep_marks: bool = Tru
 def check_enough_to_hold_out(sources: list[str]) -> None:
     """Raise a DataError if these training sentences are too few to hold any out."""
     _count_held_out(len(set(map(_hash_sentence, sources))))
+
+
+def describe_overlap(train: Iterable[Sequence[str]], held_out: Mapping[str, Iterable[Sequence[str]]]) -> str:
+    """Return a sentence on the held-out pairs that are among these training pairs; nothing if none is."""
+    splits = {name: set(map(tuple, pairs)) for name, pairs in held_out.items()}
+    seen = set().union(*splits.values()).intersection(map(tuple, train)) if splits else set()
+    counts = [
+        f"{len(own & seen):,} of {len(own):,} {name} pairs" for name, own in splits.items() if own & seen
+    ]
+    return f"The training pairs include {' and '.join(counts)}, which flatters the results." if counts else ""
 
 
 def _choose_pairs(train: Any, split_count: int, keep_marks: bool) -> dict[str, Any]:

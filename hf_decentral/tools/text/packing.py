@@ -32,6 +32,7 @@ from tqdm import tqdm
 from hf_decentral.errors import DataError
 from hf_decentral.tools.text.corpus import Corpus, make_empty_dataset_error
 from hf_decentral.tools.text.readers import read_json_object
+from hf_decentral.tools.text.token_files import TokenShards
 from hf_decentral.utils.files import write_atomically
 
 logger = logging.getLogger(__name__)
@@ -158,8 +159,8 @@ def make_progress_bar(description: str, unit: str, total: int | None = None) -> 
 class PackedTokens:
     """The training and validation tokens of a dataset, as flat memory-mapped arrays."""
 
-    train: Tokens  # ``[T]``, an end-of-text after each document
-    valid: Tokens
+    train: Tokens | TokenShards  # ``[T]``, an end-of-text after each document
+    valid: Tokens | TokenShards
 
 
 def tokenize(texts: Iterable[str], tokenizer: Any) -> Iterator[list[int]]:

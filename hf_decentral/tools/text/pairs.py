@@ -69,6 +69,7 @@ def load_pairs(
     limit: int | None = None,
     revision: str | None = None,
     strict: bool = True,
+    as_stored: bool = False,
 ) -> Any:
     """Load sentence pairs from files or a dataset; with neither, load the sample bundled with the package.
 
@@ -80,6 +81,7 @@ def load_pairs(
         source_lang, target_lang: languages to translate from and to, for example ``en`` and ``de``. A column
             may name its language in another way: ``en_XX`` also finds ``en``, ``eng`` and ``English``.
         train, validation, test: JSON, JSONL, CSV, TSV, Parquet or Moses files; a split may have none.
+            Those for validation and test replace a dataset's.
         dataset_name: a dataset of the hub (``wmt/wmt14``), or a folder of such files, named by split.
         dataset_config: its configuration (``de-en``).
         source_column, target_column: the two columns, if not named as the languages; numbers if no header.
@@ -87,6 +89,8 @@ def load_pairs(
         revision: a commit, branch or tag of a dataset on the hub; None: the latest.
         strict: False reads tables as release 0.8.0 did, to resume its runs: missing cells are blank, and
             stray quotes join rows.
+        as_stored: True reads as release 0.10.0 did, to resume its runs: with all files of a folder, and with
+            subwords left apart.
 
     Returns:
         A `datasets.DatasetDict` of ``train``, ``validation`` and ``test``, where they exist, each
@@ -102,26 +106,25 @@ def load_pairs(
         raise out_of_range_error("limit", limit, "a number of rows, 1 or more", "leave it out to read all")
     hub.check_revision_applies(dataset_name, revision)
     columns = _choose_source_target_columns(source_lang, target_lang, source_column, target_column)
-    columns = replace(columns, strict=strict)
+    columns = replace(columns, strict=strict, as_stored=as_stored)
     files = _validate_split_paths(dataset_name, columns, train=train, validation=validation, test=test)
-    if dataset_name is None:
-        splits = {split: _load_pairs_from_files([path], columns, limit) for split, path in files.items()}
-        splits = splits or _load_bundled_pairs(source_lang, target_lang, limit)
-    else:
-        found = _find_dataset_files(dataset_name, dataset_config, columns)
-        splits = {split: _load_pairs_from_files(paths, columns, limit) for split, paths in found.items()}
-        if not splits:
-            name, config = _split_name_and_config(dataset_name, dataset_config, columns)
-            splits = _load_hub_pairs(name, config, columns, limit, revision)
+    splits = {}
+    found = _find_dataset_files(dataset_name, dataset_config, columns) if dataset_name else {}
+    if dataset_name is not None and not found:
+        name, config = _split_name_and_config(dataset_name, dataset_config, columns)
+        splits = _load_hub_pairs(name, config, columns, limit, revision)
+    for split, paths in _replace_splits(found, files).items():
+        splits[split] = _load_pairs_from_files(paths, columns, limit)
+    splits = splits or _load_bundled_pairs(source_lang, target_lang, limit)
     if "train" in splits:
         splits["train"] = _drop_blank_pairs(splits["train"], str(files.get("train", dataset_name)))
     return datasets.DatasetDict(splits)
 
 
-def open_local_pairs(
+def find_local_files(
     direction: Direction, dataset_name: str | None, dataset_config: str | None, **files: str | None
-) -> dict[str, Iterator[list[str]]]:
-    """Return lazy readers of the splits that :func:`load_pairs` would read from files, without its cache.
+) -> dict[str, list[tuple[Path, ...]]]:
+    """Return the files that :func:`load_pairs` would read for each split: tables, or those of two languages.
 
     Splits that only `datasets` can load are left out.
 
@@ -129,15 +132,30 @@ def open_local_pairs(
         DataError, SettingsError: as :func:`load_pairs`.
     """
     columns = _choose_source_target_columns(*direction)
-    splits = {split: [path] for split, path in _validate_split_paths(dataset_name, columns, **files).items()}
-    if dataset_name is not None:
-        splits = _find_dataset_files(dataset_name, dataset_config, columns)
+    given = _validate_split_paths(dataset_name, columns, **files)
+    found = _find_dataset_files(dataset_name, dataset_config, columns) if dataset_name else {}
+    if dataset_name and not found:
+        return {}
     return {
-        split: _read_sentence_pairs(
-            [parallel.find_source_and_target_files(p, columns) for p in paths], columns, []
-        )
-        for split, paths in splits.items()
+        split: [parallel.find_source_and_target_files(path, columns) for path in paths]
+        for split, paths in _replace_splits(found, given).items()
     }
+
+
+def read_local_pairs(file_groups: Sequence[Sequence[Path]], direction: Direction) -> Iterator[list[str]]:
+    """Return a lazy reader of one split of :func:`find_local_files`, which needs no cache."""
+    return _read_sentence_pairs(file_groups, _choose_source_target_columns(*direction), [])
+
+
+def _replace_splits(found: dict[str, list[Path]], given: dict[str, Path]) -> dict[str, list[Path]]:
+    """Return a dataset's files with the given ones in their place, and with no file in two splits."""
+    used = {path.resolve().with_suffix("") for path in given.values()}  # of either language
+    kept = {
+        split: own
+        for split, own in found.items()
+        if split == "train" or own[0].resolve().with_suffix("") not in used
+    }
+    return kept | {split: [path] for split, path in given.items()}
 
 
 def download_pairs(
@@ -154,7 +172,7 @@ def _validate_split_paths(
     dataset_name: str | None, columns: ColumnSelection, **files: str | Path | None
 ) -> dict[str, Path]:
     paths = {split: Path(path).expanduser() for split, path in files.items() if path is not None}
-    if paths and dataset_name is not None:
+    if "train" in paths and dataset_name is not None:
         raise SettingsError(
             f"both files and the dataset {dataset_name!r} were given",
             "pairs come from files (such as --train_file), from --dataset_name, or from the package",
@@ -213,6 +231,7 @@ def _load_pairs_from_files(paths: Sequence[Path], columns: ColumnSelection, limi
             columns=columns.names,
             languages=columns.languages,
             strict=columns.strict,
+            as_stored=columns.as_stored,
             limit=limit,
         ),
         lambda temporary: _write_pairs_cache(groups, columns, limit, temporary),
@@ -230,7 +249,7 @@ def _read_sentence_pairs(
     """Yield the sentence pairs from each group of files: either one table, or a source and a target file."""
     for files in file_groups:
         rows = (
-            parallel.read_pairs(*files)
+            parallel.read_pairs(files[0], files[1], restores_words=not columns.as_stored)
             if len(files) == 2
             else readers.read_rows(files[0], columns, warnings.append)
         )
@@ -324,7 +343,7 @@ def _find_split_files(folder: Path, config: str | None, columns: ColumnSelection
     elif config not in (None, "default"):
         logger.warning("%s has no configuration %r; the whole folder is read", folder, config)
     files = _list_translation_files(folder, columns)
-    return folders.assign_translation_splits(folder, files) if files else {}
+    return folders.assign_translation_splits(folder, files, columns.as_stored) if files else {}
 
 
 def _list_translation_files(folder: Path, columns: ColumnSelection) -> list[Path]:
@@ -334,9 +353,14 @@ def _list_translation_files(folder: Path, columns: ColumnSelection) -> list[Path
     Warn about the others.
     """
     visible = folders.list_files(folder)
-    corpora = dict(parallel.pair_source_and_target_files(visible, columns))
+
+    def is_data(file: Path) -> bool:
+        return decoding.get_extension(file) in SUFFIXES or parallel.has_language_suffix(file, columns)
+
+    candidates = visible if columns.as_stored else folders.drop_working_folders(folder, visible, is_data)
+    corpora = dict(parallel.pair_source_and_target_files(candidates, columns))
     both_sides = {*corpora, *corpora.values()}
-    others = [file for file in visible if file not in both_sides]
+    others = [file for file in candidates if file not in both_sides]
     # Beside a parallel corpus, a .txt file is only a table if it is named as a split.
     named = [
         file

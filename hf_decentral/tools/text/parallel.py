@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import html
+import re
 from collections.abc import Iterable, Iterator
+from itertools import islice
 from pathlib import Path
 
 from hf_decentral.errors import DataError
@@ -11,6 +14,12 @@ from hf_decentral.tools.text.columns import ColumnSelection
 from hf_decentral.tools.text.languages import identify_language
 
 LINE_CHARACTERS = 1 << 24
+_SAMPLE_LINES = 1_000
+_SUBWORD = re.compile(r"\w@@ \w")
+_WORD_START = "\u2581"  # of SentencePiece
+_MOSES_END = re.compile(r" [.?!]\s*$")
+_MOSES_HYPHEN = re.compile(r" (?:@-@|##AT##-##AT##) ")
+_MOSES_ENTITY = re.compile(r"&(?:amp|lt|gt|apos|quot|#124|#91|#93);")
 
 
 def _split_off_language_suffix(file: Path) -> tuple[Path, str]:
@@ -77,8 +86,10 @@ def make_missing_language_error(file: Path, columns: ColumnSelection) -> DataErr
     )
 
 
-def read_pairs(source: Path, target: Path) -> Iterator[list[str]]:
+def read_pairs(source: Path, target: Path, restores_words: bool = True) -> Iterator[list[str]]:
     """Yield each line of the source file with the same line of the target file.
+
+    With ``restores_words``, a file in subwords or Moses tokens is read as whole words.
 
     Raises:
         DataError: a file is unreadable, or their numbers of lines differ.
@@ -92,9 +103,29 @@ def read_pairs(source: Path, target: Path) -> Iterator[list[str]]:
             "expected the same number, each line the translation of the same line in the other file",
             "restore the files; if one was filtered, remove the same lines from the other",
         )
-    both = (decoding.read_lines_with_length_limit(file, LINE_CHARACTERS) for file in (source, target))
-    for (_, one), (_, other) in zip(*both, strict=False):  # either may end with blank lines
-        yield [one, other]
+    both = (_read_words(file) if restores_words else _read_lines(file) for file in (source, target))
+    yield from map(list, zip(*both, strict=False))  # either may end with blank lines
+
+
+def _read_lines(file: Path) -> Iterator[str]:
+    return (line for _, line in decoding.read_lines_with_length_limit(file, LINE_CHARACTERS))
+
+
+def _read_words(file: Path) -> Iterator[str]:
+    # Ordinary text may hold these marks too, so it takes many lines to show that a file is tokenized.
+    sample = list(islice(_read_lines(file), _SAMPLE_LINES))
+    has_pieces = sum(line.startswith(_WORD_START) for line in sample) > 0.5 * len(sample)
+    has_subwords = sum(bool(_SUBWORD.search(line)) for line in sample) > 0.02 * len(sample)
+    has_tokens = sum(bool(_MOSES_END.search(line)) for line in sample) > 0.3 * len(sample)
+    for line in _read_lines(file):
+        if has_pieces:
+            line = line.replace(" ", "").replace(_WORD_START, " ")
+        if has_subwords:
+            line = line.replace("@@ ", "")
+        if has_subwords or has_tokens:
+            line = _MOSES_HYPHEN.sub("-", line)
+            line = _MOSES_ENTITY.sub(lambda entity: html.unescape(entity[0]), line)
+        yield line
 
 
 def _count_lines(file: Path) -> tuple[int, int]:

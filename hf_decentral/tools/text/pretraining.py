@@ -14,11 +14,14 @@ from hf_decentral.tools.text.batches import (
     PackedSequenceBatches,
     RandomOffsetBatches,
     StreamBatches,
+    StridedBatches,
+    StridedOffsetBatches,
     make_validation_batches,
     read_validation_tokens,
 )
 from hf_decentral.tools.text.corpus import Corpus, open_corpus
 from hf_decentral.tools.text.sources import TextSource
+from hf_decentral.tools.text.token_files import TokenShards
 
 logger = logging.getLogger(__name__)
 
@@ -54,6 +57,8 @@ class TextData:
         unknown = self.tokenizer.unk_token_id
         if unknown in (None, self.tokenizer.eos_token_id):  # a byte-level BPE has no token for that
             return
+        if self.packed is not None and isinstance(self.packed.train, TokenShards):  # there is no text
+            return
         # Cached tokens often settle it, and their text may have to be downloaded again.
         if self.packed is not None and (self.packed.train[:1_000_000] == unknown).mean() < 0.01:
             return
@@ -74,7 +79,11 @@ class TextData:
             DataError: there is too little text for one global batch.
         """
         if self.packed is not None:
-            kind = RandomOffsetBatches if self.random_offsets else PackedSequenceBatches
+            kind: type[PackedSequenceBatches]
+            if isinstance(self.packed.train, TokenShards):
+                kind = StridedOffsetBatches if self.random_offsets else StridedBatches
+            else:
+                kind = RandomOffsetBatches if self.random_offsets else PackedSequenceBatches
             return kind(self.packed.train, block_size, batch_size, worker=worker, workers=workers, seed=seed)
         return StreamBatches(
             self.stream, self.tokenizer, self.fraction, (batch_size, block_size), worker, workers
@@ -114,7 +123,7 @@ def load_text(
     The cached tokens of a dataset on the Hub load without its download.
 
     Args:
-        dataset: a file, a folder, a name on the hub, or None for the small text of the package.
+        dataset: a file or folder of text or tokens, a name on the hub, or None for a small bundled text.
         tokenizer: a name on the hub, a folder, or ``bpe:SIZE``.
         text_column: the column, or JSON key, that holds the text.
         validation_fraction: share of the documents to hold out where the dataset has no split for it.
@@ -132,7 +141,7 @@ def load_text(
             "--validation_fraction", validation_fraction, "more than 0 and at most 0.5", "0.05 is usual"
         )
     source = TextSource(dataset, tokenizer, text_column, validation_fraction, paper_protocol, cache_dir)
-    if streaming:
+    if streaming and not source.token_files:
         corpus = open_corpus(dataset, text_column, streaming=True, revision=revision)
         if paper_protocol:
             logger.warning("a stream is read in order, so --paper_protocol has no effect with --streaming")

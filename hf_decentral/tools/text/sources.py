@@ -11,7 +11,7 @@ import logging
 import time
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import cache, partial
+from functools import cache, cached_property, partial
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +19,7 @@ from hf_decentral.errors import DataError
 from hf_decentral.tools.text import hub, packing
 from hf_decentral.tools.text.corpus import Corpus, open_corpus
 from hf_decentral.tools.text.readers import read_json_object
+from hf_decentral.tools.text.token_files import USUAL_TOKENIZER, TokenFiles, find_token_files
 from hf_decentral.tools.text.tokenizer import load_tokenizer
 
 logger = logging.getLogger(__name__)
@@ -39,12 +40,19 @@ class TextSource:
     paper_protocol: bool
     cache_dir: str | None
 
+    @cached_property
+    def token_files(self) -> TokenFiles | None:
+        """The dataset's files, if it holds tokens already."""
+        return find_token_files(self.dataset, self._trains_tokenizer)
+
     def load_tokenizer(self, corpus: Corpus) -> Any:
         """Load the tokenizer, or train it on ``corpus``."""
         return load_tokenizer(self.tokenizer, corpus, self.validation_fraction, self.cache_dir)
 
     def load_tokens(self, revision: str | None) -> _TokenizedText:
         """Return the corpus, its tokenizer and its tokens. Download and tokenize it, unless they exist."""
+        if self.token_files:
+            return self._map_token_files(self.token_files, revision)
         if recorded := self._load_recorded_tokens(revision):
             return recorded
         corpus = self._open_corpus(revision)
@@ -58,10 +66,24 @@ class TextSource:
 
     def download(self, revision: str | None) -> None:
         """Download what tokenizing needs, unless the tokens exist."""
-        if self._load_recorded_tokens(revision) is None:
+        if self.token_files:
+            self._map_token_files(self.token_files, revision)
+        elif self._load_recorded_tokens(revision) is None:
             corpus = open_corpus(self.dataset, self.text_column, revision=revision)
             if not self._trains_tokenizer:
                 self.load_tokenizer(corpus)
+
+    def _map_token_files(self, files: TokenFiles, revision: str | None) -> _TokenizedText:
+        hub.check_revision_applies(self.dataset, revision)
+        corpus = Corpus(str(self.dataset), "", lambda skip: iter(()))
+        name = self.tokenizer
+        if self._trains_tokenizer:
+            name = USUAL_TOKENIZER
+            logger.info(
+                "%s holds tokens, which are taken for GPT-2's; --tokenizer names others", self.dataset
+            )
+        tokenizer = load_tokenizer(name, corpus, self.validation_fraction)
+        return corpus, tokenizer, packing.PackedTokens(*files.map(len(tokenizer), self.validation_fraction))
 
     def _open_corpus(self, revision: str | None) -> Corpus:
         corpus = open_corpus(self.dataset, self.text_column, revision=revision)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -209,7 +210,8 @@ def test_splits_are_told_by_name_and_logged(tmp_path: Path, caplog, pattern: str
     with caplog.at_level("INFO", logger="hf_decentral.tools.text"):
         found = corpus.open_corpus(str(tmp_path))
     assert (list(found.documents(0)), list(found.iter_valid_documents(0.1))) == (["train"], ["valid"])
-    assert f"validation: {pattern.format('valid')}; unused: {pattern.format('test')}" in caplog.text
+    logged = re.sub(r" \(\d+ B\)", " (SIZE)", caplog.text)
+    assert f"validation: {pattern.format('valid')} (SIZE); unused: {pattern.format('test')} (SIZE)" in logged
 
 
 def test_titles_that_mention_a_split_are_trained_on_with_a_warning(tmp_path: Path, caplog) -> None:

@@ -22,10 +22,10 @@ def test_a_batch_is_returned_while_the_disk_still_reads_the_next_ones():
     started, disk_answers = {context: Event() for context in first}, Event()
 
     class SlowBatches(PackedSequenceBatches):
-        def _read_contexts(self, drawn):
-            started.get(drawn[0], Event()).set()
-            assert drawn[0] == first[0] or disk_answers.wait(60)
-            return super()._read_contexts(drawn)
+        def _read_contexts(self, starts):
+            started.get(starts[0] // 4, Event()).set()
+            assert starts[0] == 4 * first[0] or disk_answers.wait(60)
+            return super()._read_contexts(starts)
 
     batches = SlowBatches(TOKENS, 4, 1)
     try:
