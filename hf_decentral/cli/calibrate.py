@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import subprocess
 import sys
 from dataclasses import dataclass, fields
 from pathlib import Path
@@ -14,6 +15,8 @@ from hf_decentral.cli.bench import SpaceSeparatedListCommand
 from hf_decentral.errors import LaunchError, SettingsError
 from hf_decentral.job.config.options import option
 from hf_decentral.tools.bench.settings import CalibrationSettings, WorkloadSettings
+from hf_decentral.tools.bench.trial_folder import TrialFolder, check_sandbox
+from hf_decentral.utils.files import write_text
 
 
 @dataclass
@@ -40,6 +43,9 @@ class CalibrateCommand(CalibrationSettings):
         positional=True,
         metavar="[-- SCRIPT ARGS...]",
     )
+    allow_writes: bool = option(
+        "Let the script change your files, on a machine that cannot throw its changes away.", False
+    )
 
     def run(self) -> None:
         """Measure the built-in model or the given script, and write the cluster file."""
@@ -51,9 +57,17 @@ class CalibrateCommand(CalibrationSettings):
             return
         self._check_script_arguments()
         check_output_path(Path(self.out))
-        from hf_decentral.tools.bench.calibrate_script import calibrate_with_training_script
-
-        calibrate_with_training_script(self.script, Path(self.out))
+        check_sandbox(self.allow_writes)
+        # The workers of a machine share one sandbox, since the script may pass files between them.
+        name = f"{os.getppid()}-{os.environ.get('MASTER_PORT')}"
+        with TrialFolder(self.allow_writes, name) as folder:
+            worker = ["-m", "hf_decentral.tools.bench.calibrate_script", str(folder.shared), self.out]
+            command = [sys.executable, *folder.wrap_arguments(0, worker), *self.script]
+            trial = subprocess.run(command, env=os.environ | folder.variables)
+            if trial.returncode:
+                sys.exit(trial.returncode)
+            if os.environ["RANK"] == "0":
+                write_text(Path(self.out), (folder.shared / "cluster.json").read_text("utf-8"))
 
     def _check_script_arguments(self) -> None:
         given = [

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -24,6 +24,7 @@ from hf_decentral.script_patches.lookup import check_script_exists, find_runnabl
 from hf_decentral.tools.bench.compare_methods import DEFAULT_METHODS, FEWEST_STEPS, parse_methods, say
 from hf_decentral.tools.bench.cores import list_cores
 from hf_decentral.tools.bench.launch import exit_on_signals
+from hf_decentral.tools.bench.trial_folder import check_sandbox
 from hf_decentral.tools.experiments.catalog import find_bundled_file
 from hf_decentral.tools.experiments.launchers import emulate_hosts
 from hf_decentral.utils.files import check_writable
@@ -76,6 +77,9 @@ class CompareCommand:
     output_dir: Path = option(
         "Gets a new folder for the plot, the JSON file and the logs.", Path("runs/compare")
     )
+    allow_writes: bool = option(
+        "Let the script change your files, on a machine that cannot throw its changes away.", False
+    )
     num_machines: int | None = option("As in `accelerate launch`.")
     num_processes: int | None = option(
         "As in `accelerate launch`. With --nodes, the default is one for each."
@@ -98,7 +102,8 @@ class CompareCommand:
 
             logs = folder / (f"logs_of_node_{cluster.rank}" if cluster.rank else "logs")
             check_writable(logs / "stock.0.log")
-            launcher = TrialLauncher(cluster, script, logs)
+            check_sandbox(self.allow_writes)
+            launcher = stack.enter_context(closing(TrialLauncher(cluster, script, logs, self.allow_writes)))
             if cluster.rank == 0:
                 compare(launcher, methods, self.steps, self.minutes, folder, conditions)
             else:

@@ -20,7 +20,6 @@ class TrainerLayer(IntEnum):
     """The features that wrap a Trainer's methods, from the innermost to the outermost."""
 
     PLUGIN = auto()
-    CALIBRATION = auto()
     DEEPSPEED = auto()
     TRL_METHODS = auto()  # These wrappers call the class's function with a stand-in for the Trainer.
     STREAM_START = auto()  # Streamed gossip sends only after BALANCE has split the batch among the workers.
@@ -51,7 +50,7 @@ class AcceleratorLayer(IntEnum):
     RESUME = auto()
     SIGNALS = auto()
     SEARCH = auto()
-    CALIBRATION = auto()
+    TRIAL = auto()
 
 
 Layer = TrainerLayer | AcceleratorLayer

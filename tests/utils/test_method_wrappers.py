@@ -43,8 +43,7 @@ from tests.trainer import runs
 
 # These take the place of the class's method, so no patch of it can run.
 NEVER_CALLING = {
-    ("CALIBRATION", "_save_checkpoint"),  # a measurement saves nothing
-    ("CALIBRATION", "save_model"),
+    ("TRIAL", "save_model"),  # a measurement saves nothing
     ("ELASTIC", "_load_rng_state"),  # a host that joins is seeded instead
     ("PLUGIN", "join_uneven_inputs"),  # gossip refuses it
 }
@@ -217,8 +216,7 @@ def use_trial(called, folder):
     trainer = runs.shallow_trainer(folder, topology="allreduce", max_steps=1)
     install_wrappers(trainer, harmless._train_once)
     with TemporaryDirectory() as scratch:
-        guard = harmless.FileGuard(Path(scratch), began=0)
-        recorder = StepRecorder(Path(scratch, "steps"), parse_method("stock"), 1, 1, guard)
+        recorder = StepRecorder(Path(scratch, "steps"), parse_method("stock"), 1, 1)
         recorder._accelerator = trainer.accelerator
         install_wrappers(trainer.accelerator, recorder._backward)
         with (

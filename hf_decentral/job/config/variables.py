@@ -56,6 +56,7 @@ INTERNAL = {
     "HF_DECENTRAL_RUN_LOCK": "The file whose lock marks the run as active.",
     "HF_DECENTRAL_SAVED": "In a Slurm job, the file that workers create once they have saved after a signal.",
     "HF_DECENTRAL_SSH": "The role of a launcher that another machine has started through ssh, as JSON.",
+    "HF_DECENTRAL_TRIAL": "The folder of a trial of `compare` or `calibrate`, whose processes end with it.",
     "PYTHON_HF_DECENTRAL_SETTINGS": "The settings that DeepSpeed's launcher passes on to the other nodes.",
 }
 """Variables through which the package's processes inform each other. They may change in any release."""

@@ -1,8 +1,15 @@
-"""``calibrate -- script.py``: run a script with ``write_cluster`` and stop it once it is measured."""
+"""``calibrate -- script.py``: run a script with ``write_cluster`` and stop it once it is measured.
+
+    python -m hf_decentral.tools.bench.calibrate_script FOLDER CLUSTER_FILE SCRIPT ARGS...
+
+CLUSTER_FILE is thrown away with the sandbox, so FOLDER gets a copy, ``cluster.json``.
+"""
 
 from __future__ import annotations
 
 import os
+import shutil
+import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -13,45 +20,27 @@ from accelerate import Accelerator
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from hf_decentral import script_patches
-from hf_decentral.errors import LaunchError
+from hf_decentral.errors import LaunchError, exit_without_traceback
 from hf_decentral.features.auto.first_steps import TRIAL_STEPS
 from hf_decentral.job.config.strategy import AUTO
 from hf_decentral.plugin.plugin import DecentralizedPlugin
-from hf_decentral.tools.bench.harmless import skip_states
-from hf_decentral.trainer.checkpoints.write.triggers import SaveTriggers
-from hf_decentral.trainer.interface import PluginTrainer
-from hf_decentral.utils.method_wrappers import (
-    TrainerLayer,
-    install_wrappers,
-    wraps_method,
-)
+from hf_decentral.tools.bench.harmless import make_script_harmless
 
 
 class _MeasurementFinished(BaseException):
     """Ends the user's script once it is measured; not an Exception, so that the script does not catch it."""
 
 
-@wraps_method(TrainerLayer.CALIBRATION, "_save_checkpoint")
-def _skip_checkpoint_saving(*args: Any, **kwargs: Any) -> None:
-    """Do nothing instead of saving: a measurement must not overwrite a real run's checkpoints."""
-
-
 def _run_script_until_measured(argv: Sequence[str], cluster_file: Path) -> None:
     plugins: list[DecentralizedPlugin] = []
     attach = DecentralizedPlugin.attach
-    init_save_triggers = SaveTriggers.__init__
 
     def attach_measuring(
         plugin: DecentralizedPlugin, accelerator: Accelerator, *args: Any, **kwargs: Any
     ) -> DecentralizedPlugin:
         plugin._configure_calibration_run(str(cluster_file))
         plugins.append(attach(plugin, accelerator, *args, **kwargs))
-        install_wrappers(accelerator, skip_states)
         return plugin
-
-    def init_without_saving(save_triggers: SaveTriggers, trainer: PluginTrainer, *args: Any) -> None:
-        init_save_triggers(save_triggers, trainer, *args)
-        install_wrappers(trainer, _skip_checkpoint_saving)  # a subclass's may write by itself
 
     def stop_when_measured(*_: Any) -> None:
         if not plugins:
@@ -65,11 +54,7 @@ def _run_script_until_measured(argv: Sequence[str], cluster_file: Path) -> None:
 
     with (
         patch.dict(os.environ, DECENTRAL_TOPOLOGY=AUTO),  # so that `run` attaches a plugin to a stock loop
-        # A measurement neither resumes nor saves.
-        patch.dict(os.environ, HF_DECENTRAL_RESUME=""),
-        patch("hf_decentral.trainer.checkpoints.write.writer.check_disk_space"),
         patch.object(DecentralizedPlugin, "attach", attach_measuring),
-        patch.multiple(SaveTriggers, __init__=init_without_saving, save=_skip_checkpoint_saving),
         register_optimizer_step_post_hook(stop_when_measured),
         suppress(_MeasurementFinished),
     ):
@@ -84,16 +69,24 @@ def _get_mtime(path: Path) -> int | None:
     return path.stat().st_mtime_ns if path.exists() else None
 
 
-def calibrate_with_training_script(argv: Sequence[str], cluster_file: Path) -> None:
-    """Run a training script until its step times and links are measured, and write the cluster file.
-    Collective.
-    """
-    cluster_file = cluster_file.absolute()  # the script may change the directory
+def main() -> None:
+    """Measure the script that the command line names. Collective."""
+    folder = Path(sys.argv[1])
+    cluster_file = Path(sys.argv[2]).absolute()  # the script may change the directory
     before = _get_mtime(cluster_file)
-    _run_script_until_measured(argv, cluster_file)
-    if os.environ["RANK"] == "0" and _get_mtime(cluster_file) == before:
+    make_script_harmless(folder / "output")
+    _run_script_until_measured(sys.argv[3:], cluster_file)
+    if os.environ["RANK"] != "0":
+        return
+    if _get_mtime(cluster_file) == before:
         raise LaunchError(
             f"the script ended and {cluster_file} was not written",
-            f"expected a new run of at least {TRIAL_STEPS} optimizer steps",
-            "let it train for more steps, and do not resume from a checkpoint",
+            f"expected a run of at least {TRIAL_STEPS} optimizer steps",
+            "let it train for more steps",
         )
+    shutil.copyfile(cluster_file, folder / "cluster.json")
+
+
+if __name__ == "__main__":
+    with exit_without_traceback():
+        main()

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 import math
+import os
 import time
 from collections.abc import Sequence
 from pathlib import Path
@@ -58,14 +60,19 @@ def compare(
             is_first = all(row.problem for row in rows)
             title = f"{number}/{len(methods)} {method.label}"
             row = _run_trial(launcher, method, steps, allowed_seconds, title, sets_length=is_first)
+            if row.problem and method.name == STOCK and launcher.show_downloads():
+                row = _run_trial(launcher, method, steps, allowed_seconds, title, sets_length=is_first)
             rows.append(row)
             outcome = f"{len(row.seconds)} steps of {format_seconds(row.step_seconds)}" if row.seconds else ""
             say(f"{title}: {outcome or f'failed: {row.problem}'}")
             if row.problem and is_first and method.name == STOCK:
+                advice = "first make it run with `accelerate launch`"
+                if os.strerror(errno.EROFS) in row.problem:
+                    advice = "give --allow_writes, since a trial can only read that file system"
                 raise LaunchError(
                     f"the script does not train as it is: {row.problem}",
                     "expected a script that trains with a Trainer or accelerator.backward()",
-                    f"see its output in {launcher.logs}, and first make it run with `accelerate launch`",
+                    f"see its output in {launcher.logs}, and {advice}",
                 )
             if is_first and not row.problem:
                 steps = len(row.seconds)

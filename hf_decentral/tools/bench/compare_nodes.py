@@ -10,11 +10,10 @@ import os
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any
 
 import torch.distributed as dist
@@ -26,9 +25,9 @@ from hf_decentral.job.config.variables import get_setting_variable
 from hf_decentral.tools.bench.compare_methods import ONE_MACHINE, ComparedMethod, parse_method, say
 from hf_decentral.tools.bench.cores import list_cores
 from hf_decentral.tools.bench.gpu_nodes import Nodes, choose_gpu
-from hf_decentral.tools.bench.harmless import remove_empty_folders, remove_new_files
 from hf_decentral.tools.bench.launch import describe_exit, reserve_port
 from hf_decentral.tools.bench.namespaces import NamespaceHosts
+from hf_decentral.tools.bench.trial_folder import TrialFolder
 
 POLL_SECONDS = 0.5
 _JOIN_SECONDS = 900  # as long as torchrun waits for its nodes
@@ -98,18 +97,35 @@ class TrialLauncher:
     Args:
         script: the script and its arguments, or ``-m``, a module and its arguments.
         logs: the folder for the nodes' output.
+        allows_writes: whether the script runs without a sandbox.
     """
 
-    def __init__(self, cluster: Cluster, script: Sequence[str], logs: Path) -> None:
+    def __init__(self, cluster: Cluster, script: Sequence[str], logs: Path, allows_writes: bool) -> None:
         self.cluster = cluster
         self.logs = logs
         self._script = script
-        self._began = time.time()
+        self._allows_writes = allows_writes
         self._trials = 0
-        self._new_folders: list[str] = []  # that the last trial has left
+        self._kept = ExitStack()
+        self._downloads: TrialFolder | None = None  # of the one machine that ran beside emulated nodes
+        self._shows_downloads = False
         self._store: Any = None
         if cluster.emulated is None:
             self._store = _connect_nodes(cluster)
+
+    def close(self) -> None:
+        """Remove what the trials have kept."""
+        self._kept.close()
+
+    def show_downloads(self) -> bool:
+        """Let later trials see the files that one machine has written; return whether that changes anything.
+
+        Emulated nodes cannot download, and a script may keep its data outside the caches. But those files
+        include the script's output, which it may refuse to find.
+        """
+        is_new = self._downloads is not None and not self._shows_downloads
+        self._shows_downloads = True
+        return is_new
 
     def follow(self) -> None:
         """Run this node's part of each trial that node 0 starts, until that has none left."""
@@ -137,7 +153,7 @@ class TrialLauncher:
                     store.add("ended", 1)
                 time.sleep(POLL_SECONDS)
             trial.read()
-        store.set(f"records {self.cluster.rank}", json.dumps([trial.records, self._new_folders]))
+        store.set(f"records {self.cluster.rank}", json.dumps(trial.records))
 
     @contextmanager
     def start(self, method: ComparedMethod, steps: int) -> Iterator[ClusterTrial]:
@@ -154,12 +170,10 @@ class TrialLauncher:
                 store.set("stop", "")
         for node in followers:
             try:
-                records, folders = json.loads(store.get(f"records {node}"))
+                records = json.loads(store.get(f"records {node}"))
             except dist.DistError as error:
                 raise _make_lost_node_error(node) from error
             local.records |= {int(rank): own for rank, own in records.items()}
-            self._new_folders += folders
-        remove_empty_folders(self._new_folders)
 
     @contextmanager
     def _start_locally(self, method: ComparedMethod, steps: int) -> Iterator[LocalTrial]:
@@ -167,21 +181,25 @@ class TrialLauncher:
         is_alone = method.name == ONE_MACHINE
         nodes = 1 if is_alone else cluster.nodes
         local_ranks = range(nodes) if cluster.emulated else [cluster.rank]
-        with TemporaryDirectory(prefix="hf-decentral-compare-") as name:
-            folder = Path(name)
-            (folder / "output").mkdir()
-            machines = cluster.nodes if is_alone else 1
-            trial = {"method": method.name, "steps": steps, "machines": machines, "began": self._began}
-            (folder / "trial.json").write_text(json.dumps(trial), encoding="utf-8")
+        with ExitStack() as stack:
+            keeps_files = is_alone and cluster.emulated and not self._allows_writes
+            folder = TrialFolder(
+                self._allows_writes, earlier=self._downloads if self._shows_downloads else None
+            )
+            (self._kept if keeps_files else stack).enter_context(folder)
+            (folder.shared / "output").mkdir()
+            trial = {"method": method.name, "steps": steps, "machines": cluster.nodes if is_alone else 1}
+            (folder.shared / "trial.json").write_text(json.dumps(trial), encoding="utf-8")
             commands = [self._build_command(rank, nodes, folder) for rank in local_ranks]
             environments = [self._build_environment(rank, is_alone, method) for rank in local_ranks]
-            try:
-                with Nodes(method.name, self.logs, commands, environments, Path.cwd()) as running:
-                    yield LocalTrial(running, folder, len(commands) * cluster.workers_per_node)
-            finally:
-                self._new_folders = remove_new_files(folder)
+            environments = [own | folder.variables for own in environments]
+            with Nodes(method.name, self.logs, commands, environments, Path.cwd()) as running:
+                yield LocalTrial(running, folder.shared, len(commands) * cluster.workers_per_node)
+            if keeps_files:
+                folder.keep_downloads()
+                self._downloads = folder
 
-    def _build_command(self, rank: int, nodes: int, folder: Path) -> list[str]:
+    def _build_command(self, rank: int, nodes: int, folder: TrialFolder) -> list[str]:
         cluster = self.cluster
         flags = {
             "config_file": cluster.config,
@@ -195,7 +213,8 @@ class TrialLauncher:
         }
         command = [sys.executable, "-m", "accelerate.commands.launch", *cluster.flags]
         command += [f"--{name}={value}" for name, value in flags.items()]
-        command += ["-m", "hf_decentral.tools.bench.compare_worker", str(folder), *self._script]
+        worker = ["-m", "hf_decentral.tools.bench.compare_worker", str(folder.shared), *self._script]
+        command += folder.wrap_arguments(rank, worker)
         # One machine stays outside the emulated network, and so can download what the others need.
         return cluster.emulated.wrap_command(rank, command) if cluster.emulated and nodes > 1 else command
 

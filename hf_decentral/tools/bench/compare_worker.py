@@ -27,7 +27,7 @@ from hf_decentral.script_patches.deferred import call_after_import
 from hf_decentral.script_patches.methods import Method, replace_method
 from hf_decentral.tools.bench import variants
 from hf_decentral.tools.bench.compare_methods import ComparedMethod, parse_method
-from hf_decentral.tools.bench.harmless import FileGuard, make_script_harmless
+from hf_decentral.tools.bench.harmless import make_script_harmless
 from hf_decentral.utils.method_wrappers import AcceleratorLayer, install_wrappers, wraps_method
 
 
@@ -39,12 +39,9 @@ class StepRecorder:
         machines: how many machines' samples this one must train on in a step.
     """
 
-    def __init__(
-        self, path: Path, method: ComparedMethod, steps: int, machines: int, guard: FileGuard
-    ) -> None:
+    def __init__(self, path: Path, method: ComparedMethod, steps: int, machines: int) -> None:
         self._file = path.open("w", encoding="utf-8", buffering=1)
         self._method = method
-        self._guard = guard
         self._last_step = steps
         self._machines = machines
         self._launcher = os.getppid()
@@ -127,7 +124,7 @@ class StepRecorder:
 
         replace_method(sys.modules["transformers.trainer"].Trainer, "__init__", initialize)
 
-    @wraps_method(AcceleratorLayer.CALIBRATION, "backward")
+    @wraps_method(AcceleratorLayer.TRIAL, "backward")
     def _backward(self, original: Method, loss: Any, **kwargs: Any) -> None:
         if self._method.hook and not self._has_hook:
             raise LaunchError(
@@ -135,7 +132,6 @@ class StepRecorder:
                 "FSDP and DeepSpeed average the gradients themselves",
                 "leave this method out of --methods",
             )
-        self._guard.is_training = True
         if self._was_synced and self._accelerator.optimizer_step_was_skipped:  # by fp16's GradScaler
             self._end_step()
         self._was_synced = self._accelerator.sync_gradients
@@ -213,8 +209,8 @@ def main() -> None:
     trial = json.loads((folder / "trial.json").read_bytes())
     method = parse_method(trial["method"])
     path = folder / f"{os.environ.get('RANK', '0')}.jsonl"
-    guard = make_script_harmless(folder, trial["began"])
-    recorder = StepRecorder(path, method, trial["steps"], trial["machines"], guard)
+    make_script_harmless(folder / "output")
+    recorder = StepRecorder(path, method, trial["steps"], trial["machines"])
     recorder.patch_libraries()
     try:
         if method.settings:

@@ -1,83 +1,105 @@
-"""Keep the trial of a user's script from saving, resuming, uploading or tracking anything.
+"""Keep the trial of a user's script from resuming, uploading or tracking, and from spending time on saves.
 
-The libraries' ways to do so are turned off. Whatever else the script writes, it changes no older file,
-and what it creates while it trains is removed afterwards.
+Its files need no patches, since ``sandbox.py`` throws all changes away.
 """
 
 from __future__ import annotations
 
-import builtins
-import io
-import json
+import errno
 import os
 import shutil
 import sys
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any
 
 from hf_decentral.script_patches.deferred import call_after_import
 from hf_decentral.script_patches.methods import Method, replace_function, replace_method
-from hf_decentral.script_patches.outputs import FILE_SAVERS, FOLDER_SAVERS
 from hf_decentral.script_patches.single_gpu.services import HubPatches
+from hf_decentral.utils.log import print_notice_once
 from hf_decentral.utils.method_wrappers import AcceleratorLayer, TrainerLayer, install_wrappers, wraps_method
 
 _VARIABLES = {"HF_DECENTRAL_RESUME": "", "WANDB_MODE": "disabled", "COMET_MODE": "DISABLED"}
-_CACHE_VARIABLES = (
-    "XDG_CACHE_HOME",
-    "HF_HOME",
-    "HF_HUB_CACHE",
-    "HF_DATASETS_CACHE",
-    "TRITON_CACHE_DIR",
-    "TORCHINDUCTOR_CACHE_DIR",
-)
-_CACHES = "~/.cache", "~/.triton", "/proc", "/sys", "/dev"
 _NEVER = 10**12  # steps
 
 
-def make_script_harmless(scratch: Path, began: float) -> FileGuard:
-    """Patch each library once the script imports it.
-
-    Args:
-        scratch: a folder for the trial's own files, and for a Trainer's ``output_dir``.
-        began: files from before this time are protected.
-    """
+def make_script_harmless(output_dir: Path) -> None:
+    """Patch each library once the script imports it. A Trainer gets the empty ``output_dir``."""
     os.environ.update(_VARIABLES)
-    guard = FileGuard(scratch, began)
-    guard.install()
-    HubPatches(may_upload=lambda: False)
+    replace_function(os, "rename replace", _move_across_overlays)
+    HubPatches(may_upload=lambda: False)  # which returns what the callers of uploads expect
+    call_after_import("huggingface_hub.utils._http", _let_hub_only_read)
     call_after_import("accelerate.accelerator", _patch_accelerator)
-    call_after_import("transformers.training_args", partial(_patch_arguments, scratch / "output"))
-    call_after_import("transformers.trainer", partial(_patch_trainer, scratch / "output"))
-    for module, kind in FOLDER_SAVERS.items():
-        call_after_import(module, partial(_skip_save_pretrained, module, kind))
-    return guard
+    call_after_import("transformers.training_args", partial(_patch_arguments, output_dir))
+    call_after_import("transformers.trainer", partial(_patch_trainer, output_dir))
 
 
-def _skip_save_pretrained(module: str, kind: str) -> None:
-    owner = getattr(sys.modules[module], kind, object)
-    if hasattr(owner, "save_pretrained"):
-        replace_method(owner, "save_pretrained", lambda *_, **__: None)
+def _move_across_overlays(original: Method, src: Any, dst: Any, **kwargs: Any) -> None:
+    """Copy what the sandbox cannot rename: a path of another overlay, and without root an older folder."""
+    try:
+        original(src, dst, **kwargs)
+    except OSError as error:
+        if error.errno != errno.EXDEV or kwargs:
+            raise
+        if os.path.isdir(src) and not os.path.islink(src):
+            shutil.copytree(src, dst, symlinks=True, dirs_exist_ok=True)
+            shutil.rmtree(src)
+        else:
+            shutil.copy2(src, dst, follow_symlinks=False)
+            os.remove(src)
 
 
-@wraps_method(AcceleratorLayer.CALIBRATION, "save_state", "load_state", "save_model")
-def skip_states(*args: Any, **kwargs: Any) -> None:
-    """Neither save nor load a loop's checkpoints."""
+def _let_hub_only_read() -> None:
+    http = sys.modules["huggingface_hub.utils._http"]
+
+    def make_client(make_original: Method) -> Any:
+        client = make_original()
+        client.send = partial(_send_if_it_reads, client.send)
+        return client
+
+    def set_factory(original: Method, client_factory: Method) -> None:
+        original(partial(make_client, client_factory))
+
+    replace_method(http, "set_client_factory", set_factory)  # a script may set its own, as for a proxy
+    http.set_client_factory(http.default_client_factory)
+
+
+def _send_if_it_reads(send: Method, request: Any, **kwargs: Any) -> Any:
+    path = request.url.path
+    is_read = request.method in ("GET", "HEAD") or (request.method == "POST" and "/paths-info/" in path)
+    if is_read and "xet-write-token" not in path:  # with which another client would upload
+        return send(request, **kwargs)
+    print_notice_once(f"The trial does not send {request.method} {path} to the Hub.")
+    httpx = sys.modules[type(request).__module__.partition(".")[0]]  # newer clients use httpx2
+    return httpx.Response(200, json={}, request=request)
+
+
+@wraps_method(AcceleratorLayer.TRIAL, "save_state", "save_model")
+def _skip_saving(original: Method, *args: Any, **kwargs: Any) -> None:
+    """Only create the folder, which the script may rename or add files to."""
+    given = (*args, kwargs.get("output_dir"), kwargs.get("save_directory"))
+    for path in given:
+        if isinstance(path, str | os.PathLike):
+            os.makedirs(path, exist_ok=True)
+            return
+
+
+@wraps_method(AcceleratorLayer.TRIAL, "load_state")
+def _skip_loading(*args: Any, **kwargs: Any) -> None:
+    """Train from the start."""
 
 
 def _patch_accelerator() -> None:
     def initialize(original: Method, accelerator: Any, *args: Any, **kwargs: Any) -> None:
         original(accelerator, *args, **kwargs)
         accelerator.log_with = []
-        install_wrappers(accelerator, skip_states)
+        install_wrappers(accelerator, _skip_saving, _skip_loading)
 
     replace_method(sys.modules["accelerate.accelerator"].Accelerator, "__init__", initialize)
 
 
-def _disarm(arguments: Any, scratch: Path) -> None:
-    arguments.output_dir = str(scratch)
+def _disarm(arguments: Any, output_dir: Path) -> None:
+    arguments.output_dir = str(output_dir)
     arguments.resume_from_checkpoint = None
     arguments.report_to = []
     arguments.push_to_hub = False
@@ -89,10 +111,10 @@ def _disarm(arguments: Any, scratch: Path) -> None:
         arguments.eval_steps = _NEVER
 
 
-def _patch_arguments(scratch: Path) -> None:
+def _patch_arguments(output_dir: Path) -> None:
     def initialize(original: Method, arguments: Any) -> None:
         original(arguments)
-        _disarm(arguments, scratch)
+        _disarm(arguments, output_dir)
 
     replace_method(sys.modules["transformers.training_args"].TrainingArguments, "__post_init__", initialize)
 
@@ -104,101 +126,13 @@ def _train_once(original: Method, resume_from_checkpoint: object = None, *args: 
     sys.exit()
 
 
-def _patch_trainer(scratch: Path) -> None:
+def _patch_trainer(output_dir: Path) -> None:
     def initialize(
         original: Method, trainer: Any, model: Any = None, args: Any = None, *more: Any, **kwargs: Any
     ) -> None:
         if args is not None:  # the script may have changed them
-            _disarm(args, scratch)
+            _disarm(args, output_dir)
         original(trainer, model, args, *more, **kwargs)
         install_wrappers(trainer, _train_once)
 
     replace_method(sys.modules["transformers.trainer"].Trainer, "__init__", initialize)
-
-
-class FileGuard:
-    """Discards writes to older files, and skips their removal, as in a rotation of checkpoints.
-
-    Attributes:
-        is_training: from then on, no tensors are saved, and new files are listed for
-            :func:`remove_new_files`. Before, a script may be caching its data.
-    """
-
-    def __init__(self, scratch: Path, began: float) -> None:
-        self._began = began
-        folders = [*_CACHES, scratch, *(os.environ.get(name) for name in _CACHE_VARIABLES)]
-        self._free_folders = [Path(folder).expanduser().resolve() for folder in folders if folder]
-        self._new_files = (scratch / f"{os.getpid()}.new").open("w", encoding="utf-8", buffering=1)
-        self.is_training = False
-
-    def install(self) -> None:
-        """Patch Python's functions, and those that write tensors without them."""
-        replace_function(builtins, "open", self._open)
-        replace_function(io, "open", self._open)
-        replace_function(os, "remove unlink rename replace utime chmod mkdir", self._change)
-        replace_function(shutil, "rmtree", self._change)
-        for module, (function, keyword) in FILE_SAVERS.items():
-            call_after_import(module, partial(self._patch_saver, module, function, keyword))
-
-    def _patch_saver(self, module: str, function: str, keyword: str) -> None:
-        def save(original: Method, *args: Any, **kwargs: Any) -> None:
-            path = self._resolve(args[1] if len(args) > 1 else kwargs.get(keyword))
-            if path is None or not (self.is_training or self._is_older(path)):
-                original(*args, **kwargs)
-
-        replace_function(sys.modules[module], function, save)
-
-    def _resolve(self, path: object) -> Path | None:
-        """Return the path, unless it is a cache's, or no path at all."""
-        if not isinstance(path, str | bytes | os.PathLike):
-            return None
-        resolved = Path(os.fsdecode(path)).resolve()
-        is_cache = resolved.suffix == ".incomplete" or "/torchinductor_" in str(resolved)
-        return None if is_cache or any(map(resolved.is_relative_to, self._free_folders)) else resolved
-
-    def _is_older(self, path: Path) -> bool:
-        files = path.rglob("*") if path.is_dir() else [path]
-        return any(file.is_file() and file.stat().st_mtime < self._began for file in files)
-
-    def _list_if_new(self, path: Path) -> None:
-        if self.is_training and not path.exists():
-            self._new_files.write(json.dumps(str(path)) + "\n")
-
-    def _open(self, original: Method, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
-        path = self._resolve(file) if set(mode) & set("wxa+") else None
-        if path and path.is_file() and self._is_older(path) and "x" not in mode:
-            if "w" in mode:
-                return original(os.devnull, mode, *args, **kwargs)
-            with TemporaryDirectory() as folder:  # the script may read what is there
-                return original(shutil.copy(path, folder), mode, *args, **kwargs)
-        if path:
-            self._list_if_new(path)
-        return original(file, mode, *args, **kwargs)
-
-    def _change(self, original: Method, *args: Any, **kwargs: Any) -> None:
-        is_inside_rmtree = kwargs.get("dir_fd") is not None
-        paths = [] if is_inside_rmtree else list(filter(None, map(self._resolve, [*args, *kwargs.values()])))
-        if original.__name__ == "mkdir" or not any(map(self._is_older, paths)):
-            for path in paths:
-                self._list_if_new(path)
-            original(*args, **kwargs)
-
-
-def remove_new_files(scratch: Path) -> list[str]:
-    """Remove what the ended workers have created while they trained, such as the rest of a checkpoint.
-
-    Return the folders that remain, as those do that another node has written to on a shared disk.
-    """
-    paths = [json.loads(line) for file in scratch.glob("*.new") for line in file.read_bytes().splitlines()]
-    for path in paths:
-        with suppress(OSError):  # which a folder raises too
-            os.remove(path)
-    return remove_empty_folders(paths)
-
-
-def remove_empty_folders(paths: list[str]) -> list[str]:
-    """Remove those of the paths that are empty folders, the inner ones first. Return the other folders."""
-    for path in sorted(paths, reverse=True):
-        with suppress(OSError):
-            os.rmdir(path)
-    return list(filter(os.path.isdir, paths))

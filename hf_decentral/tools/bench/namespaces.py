@@ -18,6 +18,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
+import psutil
+
 from hf_decentral.errors import LaunchError
 from hf_decentral.job.planner.units import parse_bit_rate
 from hf_decentral.tools.bench.delay import emulate_link_latency
@@ -311,7 +313,14 @@ def remove_stale_namespaces() -> list[str]:
 def find_stale_namespaces() -> list[str]:
     """Return the namespaces and devices of benchmarks whose process no longer exists."""
     owners = {name: _NAME_PATTERN.fullmatch(name) for name in _list_namespaces_and_devices()}
-    return [name for name, owner in owners.items() if owner and not Path("/proc", owner[1]).exists()]
+    return [name for name, owner in owners.items() if owner and _has_ended(int(owner[1]))]
+
+
+def _has_ended(process: int) -> bool:
+    try:
+        return bool(psutil.Process(process).status() == psutil.STATUS_ZOMBIE)
+    except psutil.NoSuchProcess:
+        return True
 
 
 def _list_namespaces_and_devices() -> list[str]:

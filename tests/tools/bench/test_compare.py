@@ -31,6 +31,9 @@ model = Net(64, 64)  # without a seed
 rows = [{"x": x, "labels": 2 * x} for x in torch.randn(4096, 64)]
 """
 TRAINER = """
+if os.environ["GLOO_SOCKET_IFNAME"] == "lo":  # it can download
+    pathlib.Path("out/data.txt").write_text("samples")
+pathlib.Path("out/data.txt").read_text()
 from transformers import EarlyStoppingCallback, Trainer, TrainingArguments
 arguments = TrainingArguments(
     "out", max_steps=500, learning_rate=0.03, save_steps=2, eval_strategy="steps", eval_steps=2,
@@ -45,6 +48,7 @@ from accelerate import Accelerator
 from safetensors.torch import save_file
 torch.save(model.state_dict(), "out/checkpoint-1/model.bin")
 save_file(model.state_dict(), "out/results.json")
+os.makedirs(f"out/run-{os.environ.get('RANK')}")
 accelerator = Accelerator(gradient_accumulation_steps=2, log_with="tensorboard", project_dir="out")
 accelerator.init_trackers("run")
 loader = torch.utils.data.DataLoader(rows[:256], 4)
@@ -58,6 +62,7 @@ for batch in loader:
     accelerator.log({"x": 1})
 shutil.rmtree("out/checkpoint-1")
 accelerator.save_state("out/checkpoint-2")
+os.rename("out/checkpoint-2", "out/checkpoint-4")
 torch.save(model.state_dict(), "out/model.pt")
 os.makedirs("out/checkpoint-3/more", exist_ok=True)
 pathlib.Path("out/checkpoint-3/more/step.json").write_text("3")
@@ -222,7 +227,6 @@ def write_job(folder, script):
     for name, text in (OLD_FILES | {"train.py": MODEL + script}).items():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_text(text)
-    time.sleep(0.05)
 
 
 def read_results(folder):
