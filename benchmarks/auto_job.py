@@ -76,6 +76,7 @@ def main() -> None:
         **job["arguments"],
     )
     trainer = Trainer(model, arguments, train_dataset=samples[HELD_OUT:], eval_dataset=samples[:HELD_OUT])
+    trainer.tolerates_gossip = True  # the hooks only sleep
 
     signal.setitimer(signal.ITIMER_REAL, job["limit"])
     began = time.monotonic()

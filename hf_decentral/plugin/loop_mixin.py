@@ -9,9 +9,10 @@ from typing import TYPE_CHECKING, Any, Protocol
 from torch.utils.data import DataLoader
 
 from hf_decentral.job.checkpoint.clipping import record_gradient_clipping
-from hf_decentral.plugin.clipping import clip_gradients, list_gossiping_handles
+from hf_decentral.plugin.clipping import clip_gradients
 from hf_decentral.plugin.membership import Membership
 from hf_decentral.plugin.wrapping import call_with_replaced_method, refuse_patched_checkpoint_methods
+from hf_decentral.sync.gossip.clipping import shares_estimates
 from hf_decentral.sync.gossip.reads.patches import use_local_weights
 from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, wraps_method
@@ -120,7 +121,7 @@ class TrainingLoopHelpersMixin:
     def _clip_and_record_norm(
         self: Plugin, original: Method, parameters: Any, max_norm: Any, *args: Any, **kwargs: Any
     ) -> Any:
-        handles = list_gossiping_handles(self.handler)
+        handles = list(filter(shares_estimates, self.handler.handles))
         norm = clip_gradients(self.accelerator, handles, original, parameters, max_norm, *args, **kwargs)
         record_gradient_clipping(self.accelerator, max_norm, norm)
         return norm

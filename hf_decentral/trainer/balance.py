@@ -30,6 +30,7 @@ from hf_decentral.plugin.balance import (
 )
 from hf_decentral.plugin.membership import Membership
 from hf_decentral.sync.allreduce.reducer.sharded import explain_call_of_sharded_layer
+from hf_decentral.sync.gossip.clipping import shares_estimates
 from hf_decentral.trainer.compared_workers import compare_workers_of_each_machine
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.one_worker import OneWorkerRegrouping, create_regrouping
@@ -62,6 +63,7 @@ class BalancedTrainerPatches:
 
     def __init__(self, trainer: Trainer) -> None:
         self._trainer = cast(PluginTrainer, trainer)
+        self._averages_tokens = trainer.args.average_tokens_across_devices  # a gossiping step turns it off
         self._gather = self._trainer._make_desync_detecting_gather("the next batches of the data")
         self._membership = Membership.from_settings(self._trainer.plugin.settings)
         self._launches = self._membership.launches
@@ -217,11 +219,13 @@ class BalancedTrainerPatches:
             return zero
         trainer.current_gradient_accumulation_steps = len(inputs.step.batches) // reader.workers
         computed: list[Mapping[str, Tensor]] = []
+        correction = 1.0
         for batch in balancer.iterate_batches(reader, inputs.step, [model]):
             if batch.is_first:
                 total = zero
                 computed = []
-            items = self._compute_num_items_in_batch(batch, reader)
+                correction = self._estimate_label_correction(batch)
+            items = self._compute_num_items_in_batch(batch, reader, correction)
             with (
                 suppress(PassInterrupted),
                 self._attribute_metrics(model, batch),
@@ -230,7 +234,7 @@ class BalancedTrainerPatches:
                 with explain_call_of_sharded_layer():
                     loss = original(model, batch.inputs, items)
                 if batch.weight:
-                    total = total + batch.weight * loss
+                    total = total + batch.weight * correction * loss  # the log shows a true mean
                 computed += batch.counted
         if computed:
             del inputs["attention_mask"]  # if the script has none, the Trainer counts in another way
@@ -272,15 +276,31 @@ class BalancedTrainerPatches:
             self._alone.print_saving()
         return original(*args, **kwargs)
 
+    def _estimate_label_correction(self, batch: WeightedMicroBatch) -> float:
+        """Return a gossiping worker's usual label count over this step's, so that all tokens weigh alike."""
+        trainer = self._trainer
+        handle = next(filter(shares_estimates, trainer.plugin.handles), None)
+        if handle is None or not (
+            self._averages_tokens and self._loss.uses_num_items and batch.worker_labels
+        ):
+            return 1.0
+        samples = trainer.current_gradient_accumulation_steps * trainer._train_batch_size
+        count = torch.tensor(batch.worker_labels, device="cpu")
+        return float(handle.recent_steps.estimate_label_count(count, samples) / count)
+
     def _compute_num_items_in_batch(
-        self, batch: WeightedMicroBatch, reader: GlobalBatchReader
+        self, batch: WeightedMicroBatch, reader: GlobalBatchReader, correction: float
     ) -> Tensor | None:
         """Return the ``num_items_in_batch`` that these rows would get under DDP, or on one worker alone."""
         # The Trainer multiplies the loss only by the processes of its own launch, or not at all.
         args = self._trainer.args
         parts = reader.workers if self._is_same_batch else self._launches
         count = batch.total_labels / parts if args.average_tokens_across_devices else batch.worker_labels
-        return torch.full((), count or 1.0, device=args.device) if self._loss.uses_num_items else None
+        return (
+            torch.full((), correction * count or 1.0, device=args.device)
+            if self._loss.uses_num_items
+            else None
+        )
 
 
 def _concatenate_inputs(batches: list[Mapping[str, Tensor]], names: tuple[str, ...]) -> dict[str, Tensor]:

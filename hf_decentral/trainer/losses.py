@@ -15,12 +15,16 @@ from transformers import Trainer
 
 from hf_decentral.job.balance.heads import STOCK, is_defined_in
 from hf_decentral.job.checkpoint.disks import Gather
-from hf_decentral.plugin.clipping import shares_estimates
+from hf_decentral.sync.gossip.clipping import shares_estimates
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.label_count import call_if_count_is_ignored
 from hf_decentral.utils.log import warn_once_per_terminal
 from hf_decentral.utils.method_wrappers import Method, TrainerLayer, install_wrappers, wraps_method
 from hf_decentral.utils.patching import temporarily_set_attributes
+
+# The weight of a step without labels. If no step has any, the log then shows 0, as the stock job's does.
+_NO_LABELS = 1e-30
+_FEW_LABELS = 1e-15
 
 
 def install_for_gossip(trainer: PluginTrainer) -> None:
@@ -52,7 +56,7 @@ def _estimate_token_count(trainer: PluginTrainer, original: Method, /, *args: An
         samples = len(batches) * trainer._train_batch_size
         mean_count = handle.recent_steps.estimate_label_count(count, samples)
         if all(is_defined_in(method, (*STOCK, "trl.")) for method in loss_methods):
-            factor.label_share = count / mean_count
+            factor.label_share = (count / mean_count).clamp(min=_NO_LABELS)
         count = mean_count
     # A subclass may divide by the count and not multiply by the processes, so it gets the stock job's.
     if loss_methods != (Trainer.compute_loss, Trainer.training_step):
@@ -119,7 +123,9 @@ def gather_log_figures_once(
     losses, flops, weights, dropped_by_process = zip(*gather(message), strict=True)
     # The processes of a worker drop an update together.
     metrics.dropped_updates = round(sum(dropped_by_process) * plugin.workers / plugin.processes)
-    by_process = [total / weight for total, weight in zip(losses, weights, strict=True) if weight]
+    by_process = [
+        total / weight for total, weight in zip(losses, weights, strict=True) if weight > _FEW_LABELS
+    ]
     if set(weights) != {1}:
         losses = (_average_losses(losses, weights),) * len(losses)
     stock = dict(vars(transformers.trainer))

@@ -6,6 +6,7 @@ import inspect
 
 import torch
 from torch import nn
+from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimizer_pre_hooks
 from transformers import Trainer, TrainerCallback
 
 from hf_decentral.job.balance.heads import STOCK, is_defined_in, is_method_defined_in
@@ -27,6 +28,7 @@ _METHODS_OUTSIDE_STEPS = {
     "_prepare_dataset", "evaluate", "evaluation_loop", "predict", "prediction_step", "save_model", "_save",
 }  # fmt: skip
 _EVENTS_OUTSIDE_TRAINING = "on_init_end", "on_train_end"
+_LAYER_HOOKS = "_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks"
 
 
 def find_unknown_code(trainer: Trainer) -> str:
@@ -66,6 +68,13 @@ def find_unknown_code(trainer: Trainer) -> str:
         if not (is_stock or is_logger or _is_declared(callback)):
             return f"the callback {kind.__name__}"
 
+    if not all(is_defined_in(hook, _OPTIMIZER_LIBRARIES) for hook in _list_global_hooks()):
+        return "a global hook of torch"
+    for layer in join_models(trainer).modules():
+        hooks = [hook for name in _LAYER_HOOKS for hook in getattr(layer, name, {}).values()]
+        if not all(is_defined_in(hook, _OPTIMIZER_LIBRARIES) for hook in hooks):
+            return f"a hook of {type(layer).__name__}"
+
     # The optimizer's class is checked with the choice, since DeepSpeed may replace it.
     optimizer: object = trainer.optimizer
     while optimizer is not None:
@@ -77,6 +86,12 @@ def find_unknown_code(trainer: Trainer) -> str:
             return "a hook on the optimizer"
         optimizer = attributes.get("optimizer")  # inside a wrapper
     return ""
+
+
+def _list_global_hooks() -> list[object]:
+    tables = [_global_optimizer_pre_hooks, _global_optimizer_post_hooks]
+    tables += [getattr(nn.modules.module, f"_global{name}") for name in _LAYER_HOOKS]
+    return [hook for table in tables for hook in table.values()]
 
 
 def _is_declared(target: object) -> bool:

@@ -113,6 +113,9 @@ PATCHES = {
     "torch.nn:Module": [
         Patch("sync.gossip.reads.patches", "__call__ state_dict __getstate__ train", _GLOBAL_HOOKS),
     ],
+    "torch.nn.utils.clip_grad": [
+        Patch("sync.gossip.clipping", "_clip_grads_with_norm_", "clipping has a hook for its norm")
+    ],
     "torch.optim:Optimizer": [
         Patch("sync.allreduce.look_ahead", "register_step_pre_hook", "step hooks can be ordered"),
         Patch("plugin.optimizer", "__class__ step", _SCRIPTS),
@@ -174,6 +177,11 @@ PATCHES = {
     ],
     # And that of its other kinds of data sets.
     "datasets": [Patch("script_patches.single_gpu.services", "Dataset.push_to_hub", _SCRIPTS, "ignore")],
+    "huggingface_hub.utils._http": [
+        Patch(
+            "tools.bench.harmless", "set_client_factory default_client_factory", "the client can be read-only"
+        )
+    ],
     "huggingface_hub._login": [
         Patch(
             "script_patches.single_gpu.services", "login notebook_login interpreter_login", _SCRIPTS, "ignore"

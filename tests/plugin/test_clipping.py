@@ -10,8 +10,15 @@ import pytest
 import torch
 from accelerate import Accelerator
 from safetensors.torch import load_file
+from torch.nn.utils import clip_grad_norm_
 
-from hf_decentral import DecentralizedPlugin, DecentralizedTrainer, DecentralizedTrainingArguments
+from hf_decentral import (
+    DecentralizedPlugin,
+    DecentralizedTrainer,
+    DecentralizedTrainingArguments,
+    decentralize,
+    gossip,
+)
 from hf_decentral.migrations import upgrade_gossip_state
 from hf_decentral.plugin import clipping
 from hf_decentral.sync.gossip.norms import RecentSteps
@@ -38,6 +45,21 @@ def test_a_spike_counts_as_one_workers_and_is_soon_forgotten():
     assert after < 1.3
 
 
+@pytest.mark.parametrize("workers", [2, 4])
+def test_a_spike_in_the_first_step_shrinks_no_later_gradient(workers):
+    recent = RecentSteps()
+    norms = map(torch.tensor, [1e4, 1.0, 1.0])
+    estimates = [recent.estimate_shared_norm(norm, workers, step=step) for step, norm in enumerate(norms)]
+    assert estimates == [1e4, 1.0, 1.0]
+
+
+@pytest.mark.parametrize("before", [[], [20] * 5])
+def test_steps_without_labels_do_not_inflate_the_next_gradient(before):
+    recent = RecentSteps()
+    counts = [recent.estimate_label_count(torch.tensor(count), 2) for count in [*before, *[0] * 30, 20]]
+    assert counts[-1] == 20
+
+
 @pytest.mark.parametrize("norm", [0.0, math.inf, math.nan])
 def test_a_first_norm_without_a_size_leaves_no_trace(norm):
     assert estimate([norm, 2.0], workers=4)[1] == 2.0
@@ -52,7 +74,7 @@ def test_an_overflow_shows_in_its_step_alone(norm, workers):
 def make_fakes(weights):
     accelerator = SimpleNamespace(distributed_type=None, sync_gradients=True)
     return accelerator, SimpleNamespace(
-        workers=2, step=0, recent_steps=RecentSteps(), optimizer=torch.optim.SGD(weights)
+        workers=2, step=0, recent_steps=RecentSteps(), list_trained_params=lambda: weights
     )
 
 
@@ -146,6 +168,32 @@ def train_loop(rank, folder, start=0, is_papers_rule=False):
         optimizer.zero_grad()
     plugin.average_parameters()
     return float(coin.logit.detach().sigmoid())
+
+
+def train_with_torchs_clipping(rank, is_papers_rule):
+    coin = Coin()
+    optimizer = decentralize(torch.optim.SGD(coin.parameters(), lr=1.0), "aer")
+    gossip(optimizer).recent_steps.is_used = not is_papers_rule
+    labels = (torch.rand(150, 1, generator=torch.Generator().manual_seed(rank)) < 0.75).float()
+    for step in range(150):
+        optimizer.param_groups[0]["lr"] = 0.3 * (1 - step / 150)
+        coin(labels[step])["loss"].backward()
+        own_norm = coin.logit.grad.norm()
+        assert clip_grad_norm_(coin.parameters(), 1.0) == own_norm
+        optimizer.step()
+        optimizer.zero_grad()
+    gossip(optimizer).average_parameters()
+    return float(coin.logit.detach().sigmoid())
+
+
+def learn_with_torchs_clipping(rank):
+    return train_with_torchs_clipping(rank, False), train_with_torchs_clipping(rank, True)
+
+
+@pytest.mark.processes
+def test_torchs_own_function_clips_by_the_estimate_too():
+    [(by_estimate, by_own_norms)] = set(run(4, learn_with_torchs_clipping))
+    assert by_estimate < 0.9 < 0.99 < by_own_norms
 
 
 def learn_beliefs(rank, folder):

@@ -6,7 +6,7 @@ import gc
 import logging
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from functools import cache, partial
+from functools import cache, cached_property, partial
 
 import torch
 from torch import Tensor, nn
@@ -19,6 +19,8 @@ from hf_decentral.job.elastic.names import describe_host
 from hf_decentral.job.elastic.state import PersistentBuffers
 from hf_decentral.rounds import Round
 from hf_decentral.sync.codecs.gradients.tiles import choose_chunk_size
+from hf_decentral.sync.gossip.clipping import start_sharing_norms
+from hf_decentral.sync.gossip.norms import RecentSteps
 from hf_decentral.sync.transport.link.staging import allocate_on_host
 
 logger = logging.getLogger(__name__)
@@ -35,12 +37,29 @@ class ElasticGossip(ElasticHandler):
     _round: tuple[HostGroup, Job] | None = None
     _due = _averaged = False
     _recoveries = _steps_since_recovery = 0
+    step = 0
+
+    @cached_property
+    def recent_steps(self) -> RecentSteps:
+        """This host's recent gradient norms. After a restart they begin anew."""
+        return RecentSteps()
+
+    @property
+    def workers(self) -> int:
+        """The hosts that may take part."""
+        return self.elastic.slots
+
+    def list_trained_params(self) -> list[Tensor]:
+        """Return the parameters that gossip; none outside the run."""
+        return list(self._params.values())
 
     def begin_step(self, step: int) -> None:
         """Admit hosts that wait to join, and start sending this host's weights to its neighbours."""
         self._prepare_optimizer_step()  # the loss scaler may have skipped the last update
         super().begin_step(step)
         self._due = True
+        self.step = step
+        start_sharing_norms(self)
 
     def _begin_step_on_first_process(self, step: int) -> None:
         self._check_params_finite(step)  # before this host can become a donor

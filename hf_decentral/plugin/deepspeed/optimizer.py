@@ -15,7 +15,6 @@ from torch.optim import Optimizer
 
 from hf_decentral.job.checkpoint.convert.zero_format import COUNTERS, LOSS_SCALE
 from hf_decentral.job.checkpoint.flat_shards import ENGINE_KEY, FLAT_STATE_KEY, SHARD, State
-from hf_decentral.plugin.clipping import shares_estimates
 from hf_decentral.plugin.deepspeed.partition import FlatBuffer, Partition, Shard
 from hf_decentral.plugin.deepspeed.weights import (
     MasterSlices,
@@ -23,6 +22,7 @@ from hf_decentral.plugin.deepspeed.weights import (
     find_saved_shard,
     make_layout_error,
 )
+from hf_decentral.sync.gossip.clipping import shares_estimates
 from hf_decentral.sync.gossip.registry import find_gossip_handle
 from hf_decentral.sync.replicas.parameters import get_params
 from hf_decentral.sync.transport import messages

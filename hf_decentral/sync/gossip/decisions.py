@@ -88,6 +88,7 @@ class DecisionCheck:
         self.due_step = 0  # Before so many steps, the hooks need not call this check.
         self._update_collectives: set[str] = set()
         self._thread = 0
+        self._checksums_before: list[int] = []
         self._watched: dict[int, Tensor] = {}
         self._sample_size = 0
         self._before: _Samples = {}
@@ -121,6 +122,7 @@ class DecisionCheck:
             return
         self._thread = threading.get_ident()
         self._update_collectives = set()
+        self._checksums_before = list(map(compute_tensor_checksum, get_params(self._gossip.optimizer)))
         interception.wrap_process_group_methods()
         if self._observe_collective not in interception.observers:
             interception.observers.append(self._observe_collective)
@@ -171,7 +173,9 @@ class DecisionCheck:
         for index, p in enumerate(get_params(optimizer)):
             if p.grad is not None and not is_worker_local(p):
                 has_state = bool(optimizer.state.get(p))
-                updates[index] = has_state, compute_tensor_checksum(p), compute_tensor_checksum(p.grad)
+                weights = compute_tensor_checksum(p)
+                has_moved = weights != self._checksums_before[index]  # bf16 may round an update away
+                updates[index] = has_state, weights, compute_tensor_checksum(p.grad), has_moved
         by_worker = gossip.transport.gather(updates)
 
         # Workers that send each other their results, and not their gradients, end up with equal weights.
@@ -182,11 +186,13 @@ class DecisionCheck:
             are_equal = []
             for index in [next(indices) for _ in group["params"]]:
                 if all(index in other for other in by_worker):
-                    states, weights, gradients = map(set, zip(*(x[index] for x in by_worker), strict=True))
+                    states, results, gradients, moves = map(
+                        set, zip(*(x[index] for x in by_worker), strict=True)
+                    )
                     is_dealt |= len(states) > 1
-                    if len(gradients) > 1:
-                        are_equal.append(len(weights) == 1)
-            is_dealt |= has_sent_results and group.get("lr", 1) != 0 and set(are_equal) == {True}
+                    if len(gradients) > 1 and any(moves):
+                        are_equal.append(len(results) == 1)
+            is_dealt |= has_sent_results and set(are_equal) == {True}
 
         if any(gather_from_all_processes(gossip.transport, is_dealt)):
             raise ParameterError(
@@ -218,7 +224,9 @@ class DecisionCheck:
                 hooks[key] = hooks.pop(key)
 
     def _record_gradient(self, index: int, gradient: Tensor | None) -> None:
-        if not torch.compiler.is_compiling() and type(gradient) is Tensor and not gradient.is_sparse:
+        if torch.compiler.is_compiling() or type(gradient) is not Tensor:
+            return
+        if torch._C._has_storage(gradient):  # which a sparse one lacks, and one of is_grads_batched
             sample = _take_sample(gradient, self._sample_size).clone()
             accumulated = self._watched[index].grad
             if accumulated is not None and not accumulated.is_sparse:  # micro-batches may cancel each other
@@ -244,7 +252,9 @@ class DecisionCheck:
         for module in modules:
             for name, buffer in module._buffers.items():
                 for own in module._parameters.values():
-                    is_alike = buffer is not None and own is not None and own.shape == buffer.shape
+                    # Any record about a layer's units has the shape of its bias.
+                    is_matrix = own is not None and own.dim() > 1
+                    is_alike = is_matrix and buffer is not None and cast(Tensor, own).shape == buffer.shape
                     if is_alike and id(own) in indices and not is_worker_local(cast(Tensor, buffer)):
                         tensors[_BUFFER, indices[id(own)], name] = buffer
 

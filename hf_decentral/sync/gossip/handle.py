@@ -17,6 +17,7 @@ from hf_decentral.sync.gossip import consensus, registry, stopping
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.gossip.averaging.base import GossipPlan
 from hf_decentral.sync.gossip.bucket_exchange import BucketExchange
+from hf_decentral.sync.gossip.clipping import start_sharing_norms, stop_sharing_norms
 from hf_decentral.sync.gossip.exchange import WeightExchange
 from hf_decentral.sync.gossip.norms import RecentSteps
 from hf_decentral.sync.gossip.reads.patches import use_local_weights
@@ -72,6 +73,12 @@ class Gossip(GossipStep):
         self.recent_steps = RecentSteps()
         self.exchange = _create_weight_exchange(self)
         registry.register_gossip_handle(self)
+        if len(transport.local) == 1:  # a simulator's norm is that of all its workers
+            start_sharing_norms(self)
+
+    def list_trained_params(self) -> list[Tensor]:
+        """Return the optimizer's parameters that are not frozen."""
+        return [p for p in get_params(self.optimizer) if p.requires_grad]
 
     def set_plan(self, plan: GossipPlan) -> None:
         """Replace the gossip settings (topology, averaging method, and when in a step to average) without
@@ -280,6 +287,7 @@ class Gossip(GossipStep):
         self.discard_exchange()
         self._is_superseded = True
         registry.unregister_gossip_handle(self)
+        stop_sharing_norms(self)
 
     def remove(self) -> None:
         """Remove gossip from the optimizer, so that its steps are purely local again.
@@ -296,6 +304,7 @@ class Gossip(GossipStep):
         self._remove_hooks()
         delattr(self.optimizer, registry.HANDLE)
         registry.unregister_gossip_handle(self)
+        stop_sharing_norms(self)
 
     # ---- checkpoints ----
 

@@ -7,6 +7,7 @@ a long text no more weight than a short one. So its last batches stand in for th
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 import torch
@@ -15,6 +16,7 @@ from torch import Tensor
 _NORM = "mean_square_norm"
 _LABELS = "mean_labels"
 _LABEL_WINDOW = 32  # in steps; a batch is part of its own divisor, so a short window favours short batches
+_FIRST_SPIKE = 100  # times the second square norm
 
 
 class RecentSteps:
@@ -24,9 +26,11 @@ class RecentSteps:
         means: the averages by name. They stay on the device, since reading them would wait for it.
         is_used: false for the paper's rules, under which a worker takes its own norm and count. A resumed
             run keeps it.
+        end_step: from this step of gossip on, the workers average their gradients.
     """
 
     is_used = True
+    end_step = math.inf
 
     def __init__(self) -> None:
         self.means: dict[str, Tensor] = {}
@@ -49,6 +53,9 @@ class RecentSteps:
         before = torch.zeros_like(square) if before is None else before.to(square.device)
         self._before_step[part] = step, before
         others = torch.where(before > 0, before, square)
+        if step == 1:  # only now can the first norm be told to be a spike
+            is_spike = (others > _FIRST_SPIKE * square) & (square > 0)
+            others = torch.where(is_spike, square, others)
         # Without the cap, one spike would shrink this worker's gradients for many steps.
         after = others.lerp(torch.minimum(square, workers * others), 1 / workers)
         self.means[_NORM + part] = torch.where(square.isfinite(), after, before)
@@ -58,8 +65,11 @@ class RecentSteps:
         """Add the label count of a step's samples, and return the mean count of so many."""
         per_sample = count.float() / samples  # a resumed run may have another batch size
         before = self.means.get(_LABELS, per_sample).to(count.device)
+        before = torch.where(before > 0, before, per_sample)
         self._counted_steps += 1
-        self.means[_LABELS] = before.lerp(per_sample, 1 / min(self._counted_steps, _LABEL_WINDOW))
+        after = before.lerp(per_sample, 1 / min(self._counted_steps, _LABEL_WINDOW))
+        # Steps without labels would leave the next one with too small a divisor.
+        self.means[_LABELS] = torch.where(per_sample > 0, after, before)
         return (self.means[_LABELS] * samples).clamp(min=1)  # the first batch may have no label
 
     def state_dict(self) -> dict[str, Any]:

@@ -66,6 +66,8 @@ class GossipThenAllReduceHandler(GossipHandler, AllReduceHandler):
         """Make an optimizer gossip until the step at which training switches to All-Reduce."""
         super().prepare_optimizer(optimizer, models)
         self._active.update(self.handles)
+        for handle in self.handles:
+            handle.recent_steps.end_step = self._switch_step
 
     def _decentralize_optimizer(
         self, optimizer: Optimizer, model: nn.Module, options: dict[str, Any]

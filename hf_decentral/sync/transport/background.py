@@ -167,7 +167,8 @@ def run_on_side_stream[T](work: Callable[[], T], lane: int | None = None) -> Cal
         A function that makes its caller's stream wait for the work and returns the result.
     """
     stream = _get_stream(torch.cuda.current_device(), lane)
-    stream.wait_stream(torch.cuda.current_stream())
+    origin = torch.cuda.current_stream()
+    stream.wait_stream(origin)
     done = torch.cuda.Event()  # type: ignore[no-untyped-call]
     with torch.cuda.stream(stream):
         result = work()
@@ -175,8 +176,12 @@ def run_on_side_stream[T](work: Callable[[], T], lane: int | None = None) -> Cal
 
     def wait() -> T:
         torch.cuda.current_stream().wait_event(done)  # not for work that was queued later
+        if_dropped.detach()
         return result
 
+    # Otherwise the tensors of an optimizer that is dropped would be reused while the work still runs.
+    if_dropped = weakref.finalize(wait, origin.wait_event, done)
+    if_dropped.atexit = False
     return wait
 
 

@@ -86,6 +86,7 @@ def test_a_run_leaves_and_rejoins_the_stock_job_and_ends_at_its_loss(tmp_path, h
 
 def overflow_under_gossip(rank, folder):
     def scale_loss(trainer):
+        trainer.tolerates_gossip = True
         accelerator = trainer.accelerator
         accelerator.scaler = torch.amp.GradScaler("cpu", init_scale=1024.0)
         accelerator.unscale_gradients = lambda: accelerator.scaler.unscale_(trainer.optimizer.optimizer)

@@ -11,6 +11,7 @@ import pytest
 import torch
 from torch import nn
 from torch.nn.utils import prune
+from torch.optim.optimizer import register_optimizer_step_post_hook
 from transformers import EarlyStoppingCallback, Trainer, TrainerCallback
 
 from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments
@@ -92,6 +93,10 @@ def test_a_trainer_is_known_if_all_its_code_is_stock_or_declared(tmp_path):
         assert "compute_loss_func" in find_unknown_code(trainer)
     with trainer.optimizer.register_step_post_hook(lambda *_: None):
         assert find_unknown_code(trainer) == "a hook on the optimizer"
+    with register_optimizer_step_post_hook(lambda *_: None):
+        assert find_unknown_code(trainer) == "a global hook of torch"
+    with trainer.model.lm_head.register_forward_pre_hook(lambda *_: None):
+        assert find_unknown_code(trainer) == "a hook of Linear"
     assert not find_unknown_code(trainer)
 
 

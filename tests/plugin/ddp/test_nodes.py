@@ -16,6 +16,7 @@ from torch import nn
 from hf_decentral import AccumAdamW, DecentralizedPlugin, use_local_weights
 from hf_decentral.errors import MismatchError
 from hf_decentral.sync.gossip.mean import MeanCache
+from hf_decentral.sync.gossip.norms import RecentSteps
 from hf_decentral.sync.gossip.slices import ROWS
 from tests.cells import both_parts
 from tests.processes import run
@@ -55,11 +56,14 @@ def compute_oracle(nodes):
     """Return the final weights of one model for each node, which gossips as the paper says."""
     models = [Net() for _ in nodes]
     optimizers = list(map(make_optimizer, models))
+    histories = [RecentSteps() for _ in nodes]
     for step in range(STEPS):
         mean = torch.stack(list(map(weights, models))).mean(0)
-        for model, optimizer, ranks in zip(models, optimizers, nodes, strict=True):
+        for model, optimizer, ranks, recent in zip(models, optimizers, nodes, histories, strict=True):
             (sum(model(step, rank) for rank in ranks) / len(ranks)).backward()
-            nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+            norm = nn.utils.get_total_norm([p.grad for p in model.parameters() if p.grad is not None])
+            norm = recent.estimate_shared_norm(norm, len(nodes), step=step)
+            nn.utils.clip_grads_with_norm_(model.parameters(), 1.0, norm)
             nn.utils.vector_to_parameters(mean.clone(), model.parameters())
             optimizer.step()
             optimizer.zero_grad()

@@ -64,6 +64,21 @@ class SharesStatistics(torch.optim.Adam):
         super().step()
 
 
+class GathersNorms(torch.optim.SGD):
+    def step(self):
+        dist.all_gather([torch.ones(1), torch.ones(1)], torch.ones(1))
+        super().step()
+
+
+def record_seen_units(net, step):
+    net.layer.register_buffer("is_seen", torch.arange(16) % 2 == dist.get_rank())
+
+
+def take_batched_gradients(net, step):
+    rows = net.layer(torch.ones(16))
+    torch.autograd.grad(rows, net.layer.weight, torch.eye(16), is_grads_batched=True)
+
+
 def three_tensors(net):
     return [net.rows.weight, net.layer.weight, net.layer.bias]
 
@@ -175,6 +190,9 @@ TRAINS = {
     "zeros from the data": {},
     "clipped": {"before": lambda net, _: nn.utils.clip_grad_norm_(net.parameters(), 0.01)},
     "shared statistics": {"make": lambda net: SharesStatistics(net.parameters(), 0.01)},
+    "updates that are rounded away": {"make": lambda net: GathersNorms([net.layer.weight], 1e-20)},
+    "a record about units": {"after": record_seen_units},
+    "batched gradients": {"before": take_batched_gradients},
     "equal pruning": {"after": prune_equal_weights},
     "equal masks": {"before": mask_equally, "after": mask_weights_equally},
     "random masks": {"before": mask_at_random},

@@ -2,6 +2,7 @@
 
 import pytest
 import torch
+from transformers import GPT2Config, GPT2LMHeadModel
 
 from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments
 from tests import processes
@@ -52,7 +53,7 @@ def train(
     arguments = DecentralizedTrainingArguments(**runs.settings(folder, **flags | changed))
     trainer = kind(model, arguments, train_dataset=[{"labels": torch.tensor(text)} for text in texts] * 100)
     trainer.train(resume)
-    return [line.get("loss") or line["train_loss"] for line in trainer.state.log_history]
+    return [line.get("loss", line.get("train_loss")) for line in trainer.state.log_history]
 
 
 def learn_share(folder, resume=None, **changed):
@@ -62,11 +63,30 @@ def learn_share(folder, resume=None, **changed):
     return model.share.item()
 
 
+def learn_first_word(folder, **changed):
+    """Return the odds that a language model gives to the long text's first word, which are 1 in 4."""
+    torch.manual_seed(0)
+    model = GPT2LMHeadModel(GPT2Config(vocab_size=2, n_positions=16, n_embd=8, n_layer=0, n_head=1))
+    inputs = torch.zeros(16, dtype=torch.long)
+    texts = [
+        {"input_ids": inputs, "labels": torch.tensor([0, *text]).long()} for text in (SHORT,) * 3 + (LONG,)
+    ]
+    flags = {"max_steps": STEPS, "optim": "accumadam", "learning_rate": 0.03, "topology": "complete"}
+    flags |= {"per_device_train_batch_size": 1, "max_grad_norm": 0.0, "logging_steps": STEPS}
+    arguments = DecentralizedTrainingArguments(**runs.settings(folder, **flags | changed))
+    trainer = DecentralizedTrainer(model, arguments, train_dataset=texts * 100)
+    trainer.train()
+    assert trainer.plugin.handles[0].recent_steps.means["mean_labels"] > 2
+    return model.eval()(inputs[None]).logits[0, 0].softmax(0)[1].item()
+
+
 def run_cases(rank, folder):
     return {
         "share": learn_share(f"{folder}/whole"),
         "resumed": learn_share(f"{folder}/resumed", f"{folder}/whole/checkpoint-{STEPS - 5}"),
         "own counts": learn_share(f"{folder}/own", average_tokens_across_devices=False),
+        "balanced": learn_first_word(f"{folder}/balanced", balance="auto"),
+        "no label at all": train(folder, Coin(0.0), texts=([-100.0] * 15,)),
         "stock loss": train(folder, Coin(0.0)),
         "unfiltered": train(folder, Coin(0.0), logging_nan_inf_filter=False),
         "ignored count": train(folder, Coin(0.0, divides_by_count=False)),
@@ -101,3 +121,13 @@ def test_the_log_has_the_mean_loss_of_the_labels(results, case):
 @pytest.mark.processes
 def test_a_subclass_that_divides_by_the_count_has_the_stock_loss(results):
     assert results["dividing"] == results["dividing under DDP"] == [0.5, 0.5]
+
+
+@pytest.mark.processes
+def test_each_token_weighs_the_same_in_balanced_batches(results):
+    assert results["balanced"] == pytest.approx(0.25, abs=0.12)
+
+
+@pytest.mark.processes
+def test_steps_without_labels_log_zero_as_the_stock_job_does(results):
+    assert results["no label at all"] == [0.0, 0.0]
