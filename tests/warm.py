@@ -619,11 +619,11 @@ def _main(words: list[str]) -> None:
 
 def _end(code: Any) -> None:
     """End as the interpreter does, but for taking apart all that was imported, which takes a second."""
+    if not isinstance(code, int | None):
+        print(code, file=sys.stderr, flush=True)
+        code = 1
     threading._shutdown()  # type: ignore[attr-defined]
     atexit._run_exitfuncs()
-    if not isinstance(code, int | None):
-        print(code, file=sys.stderr)
-        code = 1
     for stream in (sys.stdout, sys.stderr):
         with suppress(OSError, ValueError, AttributeError):
             stream.flush()

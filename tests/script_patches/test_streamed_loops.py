@@ -10,7 +10,6 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from hf_decentral import use_local_weights
-from hf_decentral.features.auto.first_steps import TRIAL_STEPS
 from hf_decentral.script_patches.loop import UnmodifiedScriptPlugin
 from tests.plugin.loops import accelerator, same
 from tests.processes import run_cases
@@ -266,8 +265,10 @@ def check_a_loop_loads_its_own_files_under_auto(folder):
     with launched(1e3):
         first = Script(topology="auto")
         batches = list(first.prepared_loader) * 4
-        for x in batches[: TRIAL_STEPS + 2]:
-            first.step(x)
+        state = first.plugin.handler.state
+        while not (state.choice and state.choice.is_final):  # a resumed run would begin a trial again
+            first.step(batches[0])
+        first.step(batches[0])
         with use_local_weights():
             saved = copy.deepcopy((first.model.state_dict(), first.optimizer.state_dict()))
         for x in batches[:5]:

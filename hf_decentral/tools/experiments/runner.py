@@ -152,7 +152,7 @@ class ExperimentRunner:
         self._print(f"The last one writes the report. Logs: {self.experiment.output_dir}/slurm-*.out")
 
     def dry_run(self) -> None:
-        """Print the unfinished runs' commands, cost and gain, and what would stop them; write nothing."""
+        """Print the unfinished runs' cost and gain, their commands, and what would stop them; write nothing."""
         from hf_decentral.tools.experiments.estimates import list_gpu_problems  # late, for a fast --help
 
         self._warn_about_edited_scripts()
@@ -161,6 +161,8 @@ class ExperimentRunner:
             platform = self._describe_platform(launcher)
             self._print(f"# {self._describe_setup(platform)}")
             pending = self._list_pending_runs(platform, self._must_estimate_transfer_times(launcher))
+            on_cpus = self.experiment.hosts == 1 and not launcher.gpus
+            problems = self._print_estimates(pending, on_cpus)
             if self.experiment.hosts > 1:
                 self._print(self._build_cluster_script(pending))
             else:
@@ -171,8 +173,6 @@ class ExperimentRunner:
                 for state in pending:
                     adapted = launcher.adapt_to_variant(state.job.variant)
                     self._print(shlex.join(adapted.build_command(self._build_script_command(state))))
-        on_cpus = self.experiment.hosts == 1 and not launcher.gpus
-        problems = self._print_estimates(pending, on_cpus)
         if not on_cpus:
             problems += list_gpu_problems(self.experiment, pending)
         self._print_obstacles(pending, problems)
