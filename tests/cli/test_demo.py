@@ -182,6 +182,7 @@ def test_report_reads_the_same_runs(finished: Path, tmp_path: Path, capsys: pyte
     assert (tmp_path / "a.png").stat().st_size > 5000
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_a_run_that_fails_is_reported_with_its_own_words(tmp_path: Path):
     before = tmp_path / "allreduce" / "checkpoints" / "step_00000001"
@@ -282,6 +283,7 @@ def test_gossip_is_streamed_on_a_slow_link(tmp_path: Path):
     assert 2 < 8 * (last["sent_bytes"] - before["sent_bytes"]) / gossip.get("parameters") < 3
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_a_compared_run_does_not_advise_another_method(tmp_path: Path):
     flags = ("--variants=allreduce", "--workers=2", "--steps=6", "--link=1mbit")

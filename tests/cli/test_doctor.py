@@ -107,6 +107,7 @@ def launched_doctor(program: list[str], path: Path, **environment: str) -> dict[
     return {check["name"]: check for check in json.loads(path.read_text())["checks"]}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_the_silent_trap_and_a_bad_setting_are_found_under_the_launcher(tmp_path: Path):
     script = tmp_path / "small_doctor.py"  # the start-up hook must not take it for a training script

@@ -536,6 +536,7 @@ def test_another_model_needs_its_step(typed, file):
     assert code == 0 and "497.8 MB" in out
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_it_brings_no_training_libraries(tmp_path: Path):
     """What makes an answer slow is importing; the libraries of the Trainer are not needed."""

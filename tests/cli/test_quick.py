@@ -66,6 +66,7 @@ print("\\n" + json.dumps(answers))
 """
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_help_and_misspelt_words_import_nothing_slow():
     done = subprocess.run(

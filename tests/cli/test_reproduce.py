@@ -159,6 +159,7 @@ def test_bad_input_is_refused_before_any_work(arguments, message):
     assert not os.listdir()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("file", "flags", "message"),

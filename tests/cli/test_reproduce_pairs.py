@@ -68,6 +68,7 @@ def test_a_table_without_a_header_is_refused_once_and_the_advice_works():
     assert "would fail" not in output
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_one_file_is_trained_and_scored_on_its_own_test_pairs():
     write_pairs()

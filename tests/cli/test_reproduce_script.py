@@ -105,6 +105,7 @@ def test_an_edit_between_two_runs_is_noticed():
         experiment.check_script_is_unchanged()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_an_edited_copy_trains_and_only_its_own_runs_are_reused():
     edited = GPT2.replace("import torch\n", "import torch\nfrom my_greeting import GREETING\n")

@@ -71,6 +71,7 @@ def result(file: str = "a.json") -> dict:
     return content
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_table_plots_and_json(typed: Typed):
     lists = ("--algorithms", "dpsgd,local_sgd", "--topology", "ring,aer", "--workers", "2,4", "--seeds", "2")

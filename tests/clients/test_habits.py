@@ -15,7 +15,7 @@ def downloads(tmp_path_factory):
     return write_downloads(tmp_path_factory.mktemp("downloads"))
 
 
-@pytest.mark.ci_cells("pitfall_inner_model")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", QUICKEST)
 def test_two_machines_train_as_one(name, downloads, tmp_path):
     require_none(compare_exactly(*run_script(name, EXACT, downloads, tmp_path)))

@@ -49,6 +49,7 @@ def test_the_planner_overrates_the_job_with_a_high_learning_rate_as_the_guide_sa
     assert f"reach the same loss {speedup} times as fast" in " ".join(output.split())
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_the_other_commands_run_after_its_calibration(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

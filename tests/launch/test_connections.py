@@ -92,6 +92,7 @@ def test_a_longer_link_is_tested_for_longer_up_to_a_limit():
     assert list(map(choose_retest_seconds, (0.001, 0.05, 0.1, 0.2, 2.0))) == [10, 10, 20, 30, 30]
 
 
+@pytest.mark.exhaustive
 @on_machines
 def test_a_shapers_burst_does_not_count_as_a_slow_links_bandwidth(tmp_path):
     machines = Machines(tmp_path, 2, "500kbit")  # its token bucket holds a second's bytes
@@ -137,6 +138,7 @@ def test_a_login_that_is_dropped_among_many_is_tried_again_alone(tmp_path):
     assert seen["used"] == 6 and "refused" not in output, output
 
 
+@pytest.mark.exhaustive
 @on_machines
 def test_further_logins_never_prompt(tmp_path):
     with Machines(tmp_path, 2, "20mbit") as machines:

@@ -109,6 +109,7 @@ def test_two_rented_machines_train_without_home_and_the_same_command_returns_to_
         assert read_model(machines) == read_model(machines, tmp_path / "undisturbed/a")
 
 
+@pytest.mark.exhaustive
 def test_one_rented_machine_survives_a_cut_and_its_run_resumes_on_another(tmp_path):
     with Machines(tmp_path, 2, "50mbit") as machines:
         (home, far), _ = machines.folders, machines.rent_with_own_homes()

@@ -80,6 +80,7 @@ def test_restarts_a_vanished_machine_and_the_return_of_the_first(tmp_path):
         machines.wait_until_empty()
 
 
+@pytest.mark.exhaustive
 def test_refused_settings_are_not_tried_again(tmp_path):
     with Machines(tmp_path, 2) as machines:
         line = f"--elastic --topology ring --averaging int8 {EXAMPLE}"  # gossip in int8 cannot lose a host

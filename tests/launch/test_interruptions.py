@@ -247,7 +247,7 @@ KNOWN = {
 }
 
 
-@pytest.mark.ci_cells("a signal comes*", "the machines find*")
+@pytest.mark.ci_cells("a signal comes*")
 @pytest.mark.parametrize("name", KNOWN)
 def test_an_interruption_when(name, tmp_path, monkeypatch):
     case, line = KNOWN[name]

@@ -257,6 +257,7 @@ def test_the_commands_of_a_dry_run_start_the_same_run(two):
     assert not {name for name in seen if name.endswith(("RANK", "WORLD_SIZE"))} - ours.keys()
 
 
+@pytest.mark.exhaustive
 def test_a_machine_that_has_slept_does_not_count_that_as_silence_of_the_others(two):
     launchers = start_waiting(two, "--set comm_timeout=5")
     for number, seconds in ((signal.SIGSTOP, 6), (signal.SIGCONT, 1)):
@@ -269,6 +270,7 @@ def test_a_machine_that_has_slept_does_not_count_that_as_silence_of_the_others(t
     assert not any("lost" in launcher.output for launcher in launchers)
 
 
+@pytest.mark.exhaustive
 def test_a_run_starts_although_no_name_server_answers(two, tmp_path):
     (tmp_path / "nsswitch.conf").write_text("passwd: files\nhosts: files dns\n")
     (tmp_path / "resolv.conf").write_text("nameserver 127.0.0.53\noptions timeout:11 attempts:1\n")

@@ -122,6 +122,7 @@ def launch_ddp_on_a_long_link(folder):
     return launch_and_record(machines, "--tunnel --averaging plain")
 
 
+@pytest.mark.exhaustive
 @needs_namespaces
 @needs_sshd
 @pytest.mark.processes
@@ -135,6 +136,7 @@ def test_workers_learn_each_direction(tmp_path):
     assert "bit/s to it, " in output
 
 
+@pytest.mark.exhaustive
 @needs_namespaces
 @needs_sshd
 @pytest.mark.processes

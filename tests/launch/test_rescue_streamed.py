@@ -97,6 +97,7 @@ def test_a_machine_fails_in_an_evaluation_a_step_and_the_catch_up_and_the_other_
         assert alone.end() == 0 and "eval_loss" in alone.output, alone.output
 
 
+@pytest.mark.exhaustive
 def test_the_last_regular_checkpoint_is_offered_where_sending_the_rescued_one_takes_longer(tmp_path):
     script = SCRIPT.replace("shallow_model()", "model(n_layer=0, n_embd=4096)")  # 44 s on this link
     with Machines(tmp_path, rate="500kbit") as two:

@@ -59,6 +59,7 @@ def test_one_command_starts_stops_and_leaves_nothing(tmp_path):
         wait_until(only_sshd_is_left)
 
 
+@pytest.mark.exhaustive
 def test_a_missing_package_and_an_unknown_host_key_are_explained(tmp_path):
     with Machines(tmp_path) as machines:
         (machines.folders[0] / "train.py").touch()
@@ -73,6 +74,7 @@ def test_a_missing_package_and_an_unknown_host_key_are_explained(tmp_path):
         assert first.end() == 2 and "accept its host key" in first.output, first.output
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("refusal", "commands"), [("", 4), ("exit 1", 5)])
 def test_the_login_that_stands_by_becomes_the_launcher_or_is_replaced(tmp_path, refusal, commands):
     # An earlier release fails on that task.

@@ -233,6 +233,7 @@ def gossip_with_habits(rank):
     return results, packed[: 2 * len(GOSSIP)]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_gossip_gives_the_same_bits_and_sends_the_same_buckets():
     for results, packed in run(2, gossip_with_habits):

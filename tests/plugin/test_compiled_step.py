@@ -57,6 +57,7 @@ def workers():
     return run(2, _all, timeout=400)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", SETTINGS)
 def test_a_compiled_step_trains_as_the_eager_one_and_is_not_traced_again(workers, name):
     for eager, compiled in (worker[name] for worker in workers):

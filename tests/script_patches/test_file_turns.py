@@ -182,6 +182,7 @@ def run(folder, source, workers, late=-1, head_start=1000):
     }
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("habit", HABITS)
 def test_three_workers_end_as_one(habit, tmp_path):
     printed, files = run(tmp_path / "alone", HABITS[habit], 1)

@@ -334,7 +334,7 @@ def without_acts(script):
 
 
 @pytest.mark.parametrize("seed", range(8))
-@pytest.mark.ci_cells("0")
+@pytest.mark.exhaustive
 def test_a_script_reads_the_mean_and_keeps_what_it_writes(tmp_path, seed):
     scripts = draw_scripts(seed)
     played = list(dict.fromkeys([*scripts, *map(without_acts, scripts)]))

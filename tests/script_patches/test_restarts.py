@@ -111,6 +111,7 @@ class SFTTrainer(Trainer): ...
 """
 
 
+@pytest.mark.exhaustive
 def test_unsloth_starts_before_transformers_and_derives_from_our_trainer(tmp_path):
     script = (
         "import gc, os, sys; gc.disable(); sys.path.append('site'); import unsloth, torch.distributed as d\n"

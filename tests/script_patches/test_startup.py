@@ -301,6 +301,7 @@ os._exit(0)
 """
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 @pytest.mark.parametrize("same_batch", [pytest.param("", marks=pytest.mark.exhaustive), "true"])
 def test_variables_that_a_script_sets_between_its_imports_count(tmp_path, same_batch):

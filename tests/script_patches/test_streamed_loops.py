@@ -286,6 +286,7 @@ def call(rank, check, folder):
     check(folder)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_loops_on_two_machines(tmp_path):
     cases = {name: (check, str(tmp_path / name)) for name, check in globals().items() if "check_" in name}

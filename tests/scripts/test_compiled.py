@@ -16,7 +16,7 @@ from tests.plugin import loops
 from tests.processes import run
 from tests.scripts import launches, translation_runs
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.exhaustive]
 
 ONE_HOST = {"LOCAL_WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "ACCELERATE_USE_CPU": "true"}
 BOTH = ["--topology=allreduce", "--gradient_accumulation_steps=3", "--max_steps=5"]
@@ -47,7 +47,6 @@ def count_sent_bytes(rank, name, output, compiler):
 
 
 # Both wrap the model as Inductor does. The first runs it without tracing.
-@pytest.mark.ci_cells("*-untraced")
 @pytest.mark.parametrize(
     "compiler", [{"stance": "force_eager"}, {"force_backend": "eager"}], ids=["untraced", "traced"]
 )

@@ -257,6 +257,7 @@ def _train_twice_compiled(rank, folder, topology):
     return weights(result.model)
 
 
+@pytest.mark.exhaustive
 def test_a_compiled_model_is_compiled_and_averaged_after_an_evaluation_or_a_training(tmp_path):
     cases = {name: (str(tmp_path), name) for name in ("ring", "then(ring, 1, allreduce)", "allreduce")}
     for name, (first, second) in run_cases(2, _train_twice_compiled, cases).items():

@@ -12,6 +12,7 @@ from tests.twins.table import HABITS, IS_IN_CI, JOBS
 from tests.versions import needs_fsdp_on_cpus
 
 
+@pytest.mark.ci_cells("ddp-ci", "fsdp2-ci", "zero3-ci")
 @pytest.mark.processes
 @needs_fsdp_on_cpus
 @both_parts

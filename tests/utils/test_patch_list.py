@@ -105,6 +105,7 @@ for module_name, module in sys.modules.copy().items():
 """
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_every_patch_of_the_standard_library_is_listed(tmp_path):
     (tmp_path / "script.py").write_text(FINDS_STANDARD_PATCHES)

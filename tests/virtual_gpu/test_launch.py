@@ -249,7 +249,7 @@ def test_offloaded_gossip_takes_little_gpu_memory_and_changes_no_bit(python):
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
 
 
-@pytest.mark.ci_cells("2")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("machines", [2, 3])
 def test_streamed_gossip_takes_little_gpu_memory_and_no_host_wait(python, machines):
     ended = run_on_gpus(machines, python, "stream.py")
@@ -283,6 +283,7 @@ def test_unequal_nodes_train_after_the_script_has_bound_its_gpu(python, tmp_path
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
 
 
+@pytest.mark.exhaustive
 def test_fsdp_nodes_train_and_resume(python, tmp_path):
     ended = run_on_gpus(4, python, "fsdp_nodes.py", tmp_path)
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
@@ -417,6 +418,7 @@ def test_a_laptop_without_a_gpu_gets_the_adapter_of_two_rented_gpus(tmp_path, py
     assert all(tensor.any() for tensor in load_file(home / "runs/lora/adapter_model.safetensors").values())
 
 
+@pytest.mark.exhaustive
 def test_auto_takes_only_gossip_that_fits_the_gpus(python):
     ended = run_on_two_gpus(python, "auto_topology.py")
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr

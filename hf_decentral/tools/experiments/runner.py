@@ -152,7 +152,7 @@ class ExperimentRunner:
         self._print(f"The last one writes the report. Logs: {self.experiment.output_dir}/slurm-*.out")
 
     def dry_run(self) -> None:
-        """Print the unfinished runs' cost and gain, their commands, and what would stop them; write nothing."""
+        """Print the unfinished runs' cost, gain and commands, and what would stop them; write nothing."""
         from hf_decentral.tools.experiments.estimates import list_gpu_problems  # late, for a fast --help
 
         self._warn_about_edited_scripts()

@@ -102,6 +102,7 @@ def overflow_under_gossip(rank, folder):
     return runs.weights(trainer.model)
 
 
+@pytest.mark.exhaustive
 def test_workers_whose_loss_scales_differ_return_from_gossip_with_equal_weights(tmp_path):
     assert torch.equal(*run(2, overflow_under_gossip, str(tmp_path)))
 
@@ -123,6 +124,7 @@ def share_a_batch(rank, folder):
     return runs.weights(trainer.model)
 
 
+@pytest.mark.exhaustive
 def test_machines_that_share_a_batch_return_from_gossip_with_equal_weights(tmp_path):
     assert torch.equal(*run(2, share_a_batch, str(tmp_path)))
 
@@ -153,6 +155,7 @@ def take_papers_gossip(rank, folder):
     assert torch.equal(*results)
 
 
+@pytest.mark.exhaustive
 def test_it_takes_the_papers_gossip_where_quantizing_is_slow_and_resumes_it_exactly(tmp_path):
     run(2, take_papers_gossip, str(tmp_path))
 

@@ -130,6 +130,7 @@ def save_and_resume(rank, folder):
     assert resume(rank, f"{folder}/auto", "1")[1] == []
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_a_loop_keeps_only_a_chosen_format_and_only_on_the_same_hosts(tmp_path):
     run(2, save_and_resume, str(tmp_path))

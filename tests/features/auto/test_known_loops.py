@@ -250,6 +250,7 @@ def train_on_small_disks(rank, folder):
         train_with_room("full", FAST, stock - 1)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_auto_takes_only_a_method_whose_checkpoints_fit(tmp_path):
     run(2, train_on_small_disks, str(tmp_path))

@@ -126,6 +126,7 @@ def _writing(rank: int, file: str) -> str:
     return r.plugin.averaging
 
 
+@pytest.mark.exhaustive
 def test_what_a_run_has_measured_is_a_file_for_the_planner(tmp_path: Path) -> None:
     file = tmp_path / "deep" / "cluster.json"
     assert run(2, _writing, str(file)) == ["int8"] * 2
@@ -153,6 +154,7 @@ def _differing(rank: int) -> tuple[str, str]:
     return r.plugin.topology, gossip(r.optimizer).plan.averaging
 
 
+@pytest.mark.exhaustive
 def test_workers_that_measure_other_times_take_the_same_method() -> None:
     assert len(set(run(3, _differing))) == 1
 
@@ -332,6 +334,7 @@ def _two(rank: int, larger_steps: bool) -> dict[str, Any]:
     return {"seen": seen, "topology": plugin.topology}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("larger_steps", [True, False])
 def test_two_optimizers_share_one_choice(larger_steps: bool) -> None:
     for r in run(2, _two, larger_steps):

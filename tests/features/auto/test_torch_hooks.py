@@ -78,6 +78,7 @@ def keep_or_replace(rank):
     assert torch.equal(train(rank, "PowerSGD", **named)[0], train(rank, "none", **named)[0])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_the_hook_runs_bit_for_bit_unless_a_format_is_faster_or_named():
     run(2, keep_or_replace)

@@ -81,6 +81,7 @@ def gossip_with_unequal_shares(rank, store, folder):
     return list(map(len, trainer.model.batches)), take_warnings()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.python313
 @pytest.mark.processes
 def test_gossip_keeps_equal_shares_and_says_so(tmp_path):

@@ -14,7 +14,7 @@ from tests.job.balance.tiny_models import build, make_texts, make_tokenizer
 from tests.trainer import runs
 from tests.trainer.same_batch_runs import assert_same_run, make_trainer, train
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.exhaustive]
 DRAWS = {
     "nothing": lambda: 1,
     "python": lambda: random.randrange(32),

@@ -54,6 +54,7 @@ def switch_both_ways(rank, folder):
     return ratios
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_a_clipping_loop_continues_with_the_moments_of_its_new_method(tmp_path):
     for ratios in run(2, switch_both_ways, tmp_path):

@@ -32,7 +32,7 @@ if __name__ == "__main__":
 
 
 @pytest.mark.processes
-@pytest.mark.ci_cells("forkserver")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("method", ["forkserver", "fork", "spawn"])
 def test_a_loader_outlives_a_signal_to_all_processes(method, tmp_path):
     script = tmp_path / "load.py"

@@ -27,7 +27,7 @@ from tests.processes import run
 from tests.trainer import runs
 from tests.trainer.signals import Signal
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.exhaustive]
 
 SAVED, WINDOW, BATCH = 5, 3, 4  # the checkpoint is in the middle of a window and of an epoch
 METHODS = {

@@ -15,7 +15,7 @@ from tests import processes
 from tests.job.elastic import hosts
 from tests.trainer.runs import settings, weights
 
-pytestmark = [pytest.mark.processes, pytest.mark.python313]
+pytestmark = [pytest.mark.processes, pytest.mark.python313, pytest.mark.exhaustive]
 ROWS = [{"x": x} for x in torch.randn(24, 4, generator=torch.Generator().manual_seed(0))]
 SAVING = {"max_steps": 8, "save_strategy": "steps", "save_steps": 2, "ddp_find_unused_parameters": False}
 WARM_UP = {"lr_scheduler_type": "cosine", "warmup_steps": 2}

@@ -106,5 +106,6 @@ def _returning(rank, store, folder):
     store.wait(["2 ended"])
 
 
+@pytest.mark.exhaustive
 def test_a_host_of_two_processes_saves_only_trained_weights_and_trains_on_when_the_other_returns(tmp_path):
     hosts.run(4, _returning, str(tmp_path))

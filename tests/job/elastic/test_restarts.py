@@ -57,6 +57,7 @@ def _by_variable(rank, store, folder):
     return len(again.model.seen)
 
 
+@pytest.mark.exhaustive
 def test_the_resume_variable_finds_the_checkpoint_of_a_run_without_a_lighthouse(tmp_path):
     assert hosts.run(1, _by_variable, str(tmp_path)) == [1]
 
@@ -66,6 +67,7 @@ def _without_files(rank, store, folder):
         trainer(f"{folder}/{rank}", max_steps=4, slots=2).train()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("result", ["slot-1/checkpoint-3/trainer_state.json", "training_args.bin"])
 def test_a_host_with_an_empty_disk_is_refused_with_the_others(tmp_path, result):
     (tmp_path / "1/slot-1/checkpoint-3").mkdir(parents=True)
@@ -88,6 +90,7 @@ def _without_lighthouse(rank, folder):
         RunFolder(again.plugin, folder, {}, resume=False)
 
 
+@pytest.mark.exhaustive
 def test_a_run_without_a_lighthouse_does_not_pass_over_the_slots(tmp_path):
     processes.run(1, _without_lighthouse, str(tmp_path))
 
@@ -104,11 +107,13 @@ def _shorter_epochs(rank, folder):
     return warnings
 
 
+@pytest.mark.exhaustive
 def test_a_resumed_run_whose_epochs_are_shorter_says_what_is_left(tmp_path):
     ((same, (shorter,)),) = processes.run(1, _shorter_epochs, str(tmp_path))
     assert not same and "as if at epoch 2.00, with 0 steps left" in shorter
 
 
+@pytest.mark.exhaustive
 def test_a_script_does_not_replace_the_run_that_had_no_lighthouse(tmp_path):
     assert get_host_output_folder(str(tmp_path), 1) == str(tmp_path / "slot-1")
     (checkpoint := tmp_path / "checkpoints/step_00000005").mkdir(parents=True)
@@ -131,6 +136,7 @@ def _plateau(rank, store, folder):
     return (steps, own.state.best_metric, weights(own.model).tolist()), losses
 
 
+@pytest.mark.exhaustive
 def test_schedules_and_early_stopping_follow_the_mean_of_the_hosts_metrics(tmp_path):
     (first, own), (second, other) = hosts.run(2, _plateau, str(tmp_path))
     assert first == second and own != other
@@ -153,6 +159,7 @@ def _extra(rank, store, folder):
     return [line["step"] for line in own.state.log_history if "eval_loss" in line][:2]
 
 
+@pytest.mark.exhaustive
 def test_one_host_may_evaluate_outside_the_schedule(tmp_path):
     first, second = hosts.run(2, _extra, str(tmp_path))
     assert first == [1, 2] and second[0] == 2
@@ -169,6 +176,7 @@ def _early(rank, store, folder, topology):
     return steps, own.is_world_process_zero()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("topology", ["allreduce", "ring"])
 def test_a_host_that_stops_early_evaluates_alone(tmp_path, topology):
     assert hosts.run(3, _early, str(tmp_path), topology) == [(1, False), (5, True), (5, False)]
@@ -222,6 +230,7 @@ def _rates(rank, store):
     return used
 
 
+@pytest.mark.exhaustive
 def test_hosts_whose_learning_rates_differ_take_the_first_one():
     assert hosts.run(2, _rates) == [pytest.approx([1, 1, 1])] * 2
 
@@ -261,6 +270,7 @@ def _stranded_loop(rank, store, folder):
     return plugin.progress.state_dict()["steps"], torch.equal(weights(loaded), weights(model))
 
 
+@pytest.mark.exhaustive
 def test_the_last_survivor_of_a_loop_saves_its_last_complete_step(tmp_path):
     assert hosts.run(2, _stranded_loop, str(tmp_path / "last")) == [(3, True), None]
 
@@ -275,10 +285,12 @@ def _mean(rank):
     return DecentralizedPlugin("ring").attach(loops.accelerator()).mean(10 * rank)
 
 
+@pytest.mark.exhaustive
 def test_a_mean_includes_every_process():
     assert processes.run(2, _mean) == [5, 5]
 
 
+@pytest.mark.exhaustive
 def test_each_loader_keeps_its_own_seed():
     ((first, second),) = processes.run(1, _two_loaders)
     assert first != second
@@ -321,6 +333,7 @@ def test_a_loop_resumes_at_its_step_and_its_place_in_the_shuffled_data(tmp_path)
     hosts.run(1, _resumed, str(tmp_path / "last"))
 
 
+@pytest.mark.exhaustive
 def test_the_same_loop_without_a_lighthouse_ends_on_the_mean(tmp_path):
     first, second = processes.run(2, _resumed, str(tmp_path / "last"))
     assert first == second

@@ -81,6 +81,7 @@ def _resumes(rank, store, folder):
     return results
 
 
+@pytest.mark.exhaustive
 def test_a_resume_sends_adapter_and_moments_only_to_a_machine_without_the_checkpoint(tmp_path):
     (whole, both, *lacking), other = hosts.run(2, _resumes, str(tmp_path))
     adapter = sum(p.nbytes for p in lora_model().parameters() if p.requires_grad)
@@ -109,5 +110,6 @@ def _loops(rank, store):
     return outcomes
 
 
+@pytest.mark.exhaustive
 def test_a_loop_is_refused_for_other_data_but_not_for_its_own_share():
     assert hosts.run(2, _loops) == [["trained", "refused"]] * 2

@@ -96,6 +96,7 @@ def _count_tokens(rank, store):
     return counts, plugin.report.finish()["sync_reconnections"]
 
 
+@pytest.mark.exhaustive
 def test_hosts_that_notice_a_fault_at_different_points_count_the_same_tokens():
     assert hosts.run(3, _count_tokens) == [([10, 5], 0), ([10, 5], 0), None]
 
@@ -145,6 +146,7 @@ def _poisoned(rank, store):
     return taken, weights(model)
 
 
+@pytest.mark.exhaustive
 def test_gossip_heals_a_host_with_nan_and_leaves_it_out_of_the_final_model():
     (own, final), (first, same), (second, _) = hosts.run(3, _poisoned)
     assert [step for step in own if own[step].isnan().any()] == [1, 5]
@@ -164,6 +166,7 @@ def _diverged(rank, store):
     plugin.elastic.leave()
 
 
+@pytest.mark.exhaustive
 def test_a_run_without_finite_weights_ends_with_an_error():
     hosts.run(1, _diverged)
 
@@ -181,6 +184,7 @@ def _overflow(rank, store):
     return weights(model)
 
 
+@pytest.mark.exhaustive
 def test_hosts_share_the_loss_scale_and_skip_an_overflow_together():
     assert torch.equal(*hosts.run(2, _overflow))
 
@@ -198,6 +202,7 @@ def _early(rank, store, folder):
     return steps, trainer.is_world_process_zero()
 
 
+@pytest.mark.exhaustive
 def test_a_host_that_stops_early_does_not_publish(tmp_path):
     assert hosts.run(3, _early, str(tmp_path)) == [(1, False), (3, True), (3, False)]
 
@@ -273,6 +278,7 @@ def _overlap(rank, store):
     return early[0], own, model[3].weight.grad
 
 
+@pytest.mark.exhaustive
 def test_quantized_gradients_leave_before_backward_ends():
     (early, first, mean), (_, second, same) = hosts.run(2, _overlap)
     assert early > 0 and torch.equal(mean, same)

@@ -66,6 +66,7 @@ def _each_fails_once(rank, store, folder):
     return result
 
 
+@pytest.mark.exhaustive
 def test_lora_ends_at_ddps_weights_on_the_first_host_though_each_host_fails_once(tmp_path):
     expected, logs = processes.run(2, _stock, str(tmp_path / "stock"))[0]
     assert (expected - runs.weights(lora_model())).abs().max() > 1e-3
@@ -115,6 +116,7 @@ def _lower_the_rate_on_one_host(rank, store):
     return optimizer.param_groups[0]["lr"], weights(model)
 
 
+@pytest.mark.exhaustive
 def test_all_hosts_take_the_first_hosts_learning_rate():
     (rate, first), (other_rate, second) = hosts.run(2, _lower_the_rate_on_one_host)
     assert rate == other_rate == 0.03125 and torch.equal(first, second)

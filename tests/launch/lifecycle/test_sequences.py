@@ -216,7 +216,7 @@ class Sequence:
         self.machine.restart()
 
 
-@pytest.mark.ci_cells("0")
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(int(os.environ.get("SEQUENCES", "3"))))
 def test_the_three_rules_hold_after_every_event(project, machine, monkeypatch, seed):

@@ -3,22 +3,15 @@
 import pytest
 
 from hf_decentral.utils.combinations import FALLS_BACK
-from tests.cells import both_parts
 from tests.plugin.backends import jobs
 from tests.plugin.backends.behaviours import BEHAVIOURS, EXCEPTIONS, run_behaviours
 from tests.plugin.deepspeed import runs
 from tests.processes import run
 from tests.versions import needs_fsdp_on_cpus
 
-pytestmark = pytest.mark.processes
-IN_CI = {
-    "DDP": ["warm-up", "save_only_model", "other nodes"],
-    "ZeRO-2": ["save_workers", "deleted file", "machine failure"],
-    "ZeRO-3": ["best model", "stock checkpoint"],
-    "FSDP1": ["only weights", "advice"],
-    "FSDP2": ["resume", "deleted file", "edited file", "export", "machine failure"],
-}
-LIBRARIES = [pytest.param(name, marks=[needs_fsdp_on_cpus] if "FSDP" in name else []) for name in IN_CI]
+pytestmark = [pytest.mark.processes, pytest.mark.exhaustive]
+NAMES = "DDP", "ZeRO-2", "ZeRO-3", "FSDP1", "FSDP2"
+LIBRARIES = [pytest.param(name, marks=[needs_fsdp_on_cpus] if "FSDP" in name else []) for name in NAMES]
 
 
 @pytest.fixture(scope="module")
@@ -38,18 +31,12 @@ def unsharded(root):
     return expected
 
 
-def test_ci_runs_each_behaviour():
-    assert {name for names in IN_CI.values() for name in names} == BEHAVIOURS.keys()
-
-
-@both_parts
 @pytest.mark.parametrize("library", LIBRARIES)
-def test_a_node_behaves_as_an_unsharded_worker(root, unsharded, library, in_ci, tmp_path, subtests):
-    names = [name for name in BEHAVIOURS if (name in IN_CI[library]) == in_ci]
+def test_a_node_behaves_as_an_unsharded_worker(root, unsharded, library, tmp_path, subtests):
     for shared in ("model", "three workers"):
         (tmp_path / shared).symlink_to(root / shared)
-    results = run_behaviours(tmp_path, library, node_size=2, names=names)
-    for name in names:
+    results = run_behaviours(tmp_path, library, node_size=2)
+    for name in BEHAVIOURS:
         with subtests.test(name):
             values = [value for value, _ in results[f"{library} {name}"]]
             feature, other = EXCEPTIONS.get((library[:4], name), (None, None))

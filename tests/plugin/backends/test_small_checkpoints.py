@@ -46,6 +46,7 @@ def resume_from_model(folder, job):
     return *results, os.listdir(folder / "checkpoint-2")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", select(MODEL_ONLY, ["gossip"]))
 def test_a_checkpoint_of_only_the_model_continues_the_schedule(name, tmp_path):
     runs.write_model(tmp_path / "model")

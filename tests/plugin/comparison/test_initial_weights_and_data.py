@@ -148,6 +148,7 @@ def _trainers(rank, folder):
                 own.train()
 
 
+@pytest.mark.exhaustive
 def test_trainers_send_no_base_weights_and_refuse_other_data(tmp_path):
     run(2, _trainers, str(tmp_path))
 

@@ -128,6 +128,7 @@ def _quantized_weights(rank):
             train_loop(make_quantized(other if rank else "nf4"), PLAIN)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.skipif(not find_spec("bitsandbytes"), reason="needs bitsandbytes")
 def test_quantized_weights_are_replaced_with_their_scales():
     run(2, _quantized_weights, timeout=60)

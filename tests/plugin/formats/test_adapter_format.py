@@ -145,11 +145,13 @@ def replicas(request):
     return run(len(hosts), train_on_hosts, hosts, variants, timeout=240)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_all_kinds_of_adapters_learn_and_replicas_stay_equal(replicas):
     assert all(torch.equal(replicas[0]["variants"], own["variants"]) for own in replicas[1:])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_the_idle_link_gives_the_simulators_means_whenever_a_worker_starts_it(replicas):
     assert all(torch.equal(replicas[0]["idle"], own["idle"]) for own in replicas[1:])

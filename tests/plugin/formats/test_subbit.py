@@ -99,6 +99,7 @@ def leaves_and_returns(rank, store):
     return sent, elastic_loops.weights(model)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.python313
 def test_under_a_lighthouse_a_new_group_keeps_k():
     (sent, first), (_, second) = hosts.run(2, leaves_and_returns)

@@ -102,6 +102,7 @@ def check_one_model(processes, turns, assert_evaluated=assert_equal):
         assert_evaluated(own.get("evaluated"), processes[0].get("evaluated"))
 
 
+@pytest.mark.exhaustive
 def test_a_reader_that_lacks_turns_is_answered_before_one_that_is_ahead(results):
     check_one_model(results["late reader"], [4])
 
@@ -120,6 +121,7 @@ def check_cell(processes, exchange):
             assert_equal(own["resumed"], own["weights"])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("cell", sorted(USUAL), ids=" ".join)
 def test_a_loop_evaluates_saves_and_resumes_after_skips(results, cell):
     check_cell(results[cell], cell[1])
@@ -131,39 +133,47 @@ def test_every_other_library_and_exchange(cell, tmp_path):
     check_cell(launch(4, tmp_path, list_cases([cell]))[cell], cell[1])
 
 
+@pytest.mark.exhaustive
 def test_a_stream_with_one_spike_finishes(results):
     check_one_model(results["one spike"], [24])
     assert [own["empty turns"] for own in results["one spike"]] == [0, 1]
 
 
+@pytest.mark.exhaustive
 def test_an_empty_turn_equals_a_step_without_gradients(results):
     check_one_model(results["logged"] + results["explicit"], [STEPS])
 
 
+@pytest.mark.exhaustive
 def test_a_step_that_all_skip_takes_no_turn(results):
     check_one_model(results["all skip"] + results["left out"], [len(KEPT)])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", ["accumulation", "early collectives", "switch", "ZeRO"])
 def test_other_loops_finish(results, name):
     check_one_model(results[name], [STEPS])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", ["GAN", "GAN with one pass"])
 def test_each_optimizer_keeps_its_own_number_of_turns(results, name):
     check_one_model(results[name], [5, STEPS])
     assert sorted(own["empty turns"] for own in results[name]) == [0, len(SKIPS) - (name != "GAN")]
 
 
+@pytest.mark.exhaustive
 def test_a_skip_before_the_optimizers_order_is_known_costs_at_most_one_more_turn(results):
     check_one_model(results["unknown order"], [STEPS + 1, STEPS])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", ["unmodified", "unmodified stream", "unmodified nodes"])
 def test_an_unmodified_loop_evaluates_and_saves_the_common_model(results, name):
     check_one_model(results[name], [STEPS], assert_close_to)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("name", "turns"),
     [
@@ -178,6 +188,7 @@ def test_what_only_resembles_a_skip_takes_no_empty_turn(results, name, turns):
     assert not any(own["empty turns"] for own in results[name])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", EXTRA_PASSES)
 def test_one_workers_extra_passes_take_no_turn_at_an_evaluation_or_save(results, name):
     check_one_model(results[name], [STEPS])

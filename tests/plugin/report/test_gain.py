@@ -180,6 +180,7 @@ def test_the_clock_splits_the_time_and_seldom_waits_for_a_gpu(monkeypatch, devic
     assert device == "cpu" or reads == {*range(20), 33, 34}  # the other steps do not wait for a GPU
 
 
+@pytest.mark.exhaustive
 @pytest.mark.python313
 def test_the_early_line_waits_until_a_lost_machine_is_back(monkeypatch):
     monkeypatch.setattr("hf_decentral.plugin.report.run_report.print_status", (lines := []).append)

@@ -84,6 +84,7 @@ def light_outputs(rank, code, outputs):
 OUTPUTS = 2, 64, 512
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("outputs", OUTPUTS)
 def test_outputs_with_a_light_loss_are_fitted(code, outputs):
     stock, ours = run_among(product(get_group(code), OUTPUTS), 2, light_outputs, code, outputs)[0]
@@ -196,6 +197,7 @@ def peaked_in_turns(rank, code):
     return 60 * gradient - total, coded.state_dict()["weights.0"].view_as(total)
 
 
+@pytest.mark.exhaustive
 def test_residuals_build_up_beside_peaks_and_while_a_parameter_is_unused(code):
     (missing, one), (_, other) = run_among(get_group(code), 2, peaked_in_turns, code)
     torch.testing.assert_close(missing, (one + other) / 2, rtol=0, atol=1e-3)

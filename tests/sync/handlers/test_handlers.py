@@ -328,7 +328,7 @@ def check_contract(rank, folder, name):
         clause(rank, HANDLERS[name])
 
 
-@pytest.mark.ci_cells("gossip", "allreduce", "quantized", "switch")
+@pytest.mark.ci_cells("gossip")
 @pytest.mark.parametrize("name", HANDLERS)
 def test_contract(tmp_path, name):
     ended = outcomes(2, check_contract, str(tmp_path), name, timeout=300)

@@ -191,6 +191,7 @@ def test_help_explains_the_flags():
     )
 
 
+@pytest.mark.exhaustive
 @pytest.mark.python313
 @pytest.mark.processes
 def test_accumadam_is_compared_with_adamw_and_the_rival(tmp_path: Path):

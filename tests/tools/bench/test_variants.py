@@ -84,6 +84,7 @@ def trained(rank: int, names: tuple[str, ...], each: int = 1) -> dict[str, list[
     return values
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 @pytest.mark.python313
 def test_every_variant_trains_and_keeps_what_it_promises():

@@ -98,6 +98,7 @@ def test_a_second_run_does_not_rely_on_the_limit_of_the_first(hosts):
     assert process.returncode and read_queue(hosts)[0] == "tbf"
 
 
+@pytest.mark.exhaustive
 @in_namespaces
 @pytest.mark.processes
 def test_without_the_right_it_prints_commands_that_work(hosts):

@@ -11,7 +11,7 @@ from tests import processes
 from tests.job.balance.fallbacks import record_fallback_warnings
 from tests.trainer import runs
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.exhaustive]
 SCRIPT = {
     "topology": "allreduce", "per_device_train_batch_size": 3, "gradient_accumulation_steps": 3,
     "save_strategy": "steps", "save_steps": 100,

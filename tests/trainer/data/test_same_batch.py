@@ -126,6 +126,7 @@ def resume(rank, folder, step, ours):
     return train(trainer, (step and f"{folder}/{before}/checkpoint-{step}") or None)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_a_run_resumes_with_any_number_of_workers(tmp_path):
     """Resume a stock process's checkpoint on 2 workers, then on 3, on ours alone, and in a stock process."""
@@ -189,6 +190,7 @@ def train_with_faults(rank, store, folder):
     return run
 
 
+@pytest.mark.exhaustive
 @pytest.mark.python313
 @pytest.mark.processes
 def test_a_lost_and_a_returning_machine_change_nothing(alone, tmp_path):
@@ -225,6 +227,7 @@ def test_sharded_workers_take_the_steps_of_one_sharded_worker(sharded):
         assert_same_run(run, sharded["stock"][0])
 
 
+@pytest.mark.exhaustive
 @needs_fsdp_on_cpus
 @pytest.mark.processes
 def test_sharded_workers_that_gossip_keep_the_schedule_of_one(sharded):
@@ -233,6 +236,7 @@ def test_sharded_workers_that_gossip_keep_the_schedule_of_one(sharded):
     torch.testing.assert_close(found[:, 3], expected[:, 3], rtol=0.05, atol=0)
 
 
+@pytest.mark.exhaustive
 @needs_fsdp_on_cpus
 @pytest.mark.processes
 def test_one_model_that_is_sharded_over_all_takes_the_steps_of_one_process(sharded, tmp_path):
@@ -255,6 +259,7 @@ def train_with_trl(rank, folder, name, is_ours):
     return runs.weights(trainer.model), trainer.state.log_history[:-1]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_trl_learns_and_logs_what_it_does_alone(tmp_path):
     pytest.importorskip("trl")

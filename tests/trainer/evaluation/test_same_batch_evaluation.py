@@ -28,7 +28,7 @@ from tests.trainer import runs, trl_trainers
 from tests.trainer.evaluation import evaluation_cases as ddp
 from tests.versions import needs_fsdp_on_cpus
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.exhaustive]
 BATCHES = 14  # of 27 samples
 
 

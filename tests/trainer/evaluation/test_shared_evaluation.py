@@ -146,6 +146,7 @@ def runs(request, tmp_path_factory):
     return run_cases(WORKERS, _compare, select_cases(request, cases))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 @pytest.mark.parametrize("name", mark_exhaustive(CASES, FURTHER))
 def test_predictions_metrics_and_random_state_are_stock(runs, name):
@@ -154,6 +155,7 @@ def test_predictions_metrics_and_random_state_are_stock(runs, name):
             torch.testing.assert_close(worker[condition]["result"], worker["stock"], rtol=0, atol=0)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 @pytest.mark.parametrize("name", mark_exhaustive(MOVABLE, FURTHER))
 def test_batches_go_where_they_are_quickest_without_exchanges_of_their_own(runs, name):
@@ -164,6 +166,7 @@ def test_batches_go_where_they_are_quickest_without_exchanges_of_their_own(runs,
         assert runs[name][0][condition]["exchanges"] <= 5
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 @pytest.mark.parametrize("name", mark_exhaustive(PINNED, FURTHER))
 def test_a_batch_that_depends_on_its_worker_stays_there(runs, name):
@@ -171,6 +174,7 @@ def test_a_batch_that_depends_on_its_worker_stays_there(runs, name):
     assert name != "argmax" or runs[name][0]["slow host"]["exchanges"] <= 6  # the case of small results
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 @pytest.mark.parametrize("name", mark_exhaustive(CASES, FURTHER))
 def test_one_line_says_why_batches_stay(runs, name):
@@ -178,6 +182,7 @@ def test_one_line_says_why_batches_stay(runs, name):
     assert len(said) == (name in CAUSES) and all(CAUSES[name] in line for line in said)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_an_own_prediction_step_shares_exchanges_after_the_first_round(runs):
     assert {worker["slow host"]["batches"] for worker in runs["own step"]} == {ROUNDS - 1}
@@ -208,17 +213,20 @@ def _evaluate_on_one_worker(rank, folder):
         torch.distributed.barrier()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_an_evaluation_without_stock_collectives_may_run_on_one_worker(tmp_path):
     run(2, _evaluate_on_one_worker, str(tmp_path))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_large_logits_are_kept_for_one_round(runs):
     for worker in runs["by batch"]:
         assert (worker["slow link"]["alive"], worker["fast link"]["alive"]) == (WORKERS, 1)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 @pytest.mark.parametrize("name", mark_exhaustive(TRL, FURTHER))
 def test_the_metrics_of_trl_do_not_depend_on_who_computes(runs, name):

@@ -170,5 +170,6 @@ def _write_after_training(rank: int, folder: str) -> None:
     trainer.plugin.gather(None)
 
 
+@pytest.mark.exhaustive
 def test_weights_that_are_written_after_training_become_one_model(tmp_path: Path) -> None:
     run(2, _write_after_training, str(tmp_path))

@@ -23,7 +23,7 @@ from tests.trainer import runs
 from tests.trainer.runs import Rows, shallow_model, weights
 from tests.trainer.signals import Signal
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.exhaustive]
 
 STREAM = {"averaging": "stream(3, 2)"}
 EVERY_FOURTH = {"eval_strategy": "steps", "eval_steps": 4, "save_strategy": "steps", "save_steps": 4}

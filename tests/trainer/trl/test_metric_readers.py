@@ -16,7 +16,7 @@ from tests.cells import select_cases
 from tests.job.balance.tiny_models import trl
 from tests.trainer.trl_trainers import UNTESTED, call, make_trainer
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.exhaustive]
 RARE_LOGS = {"max_steps": 3, "logging_steps": 10}
 
 
@@ -231,7 +231,6 @@ def approximate(readings):
     return [pytest.approx(seen, rel=1e-4, abs=1e-5) for seen in readings]
 
 
-@pytest.mark.ci_cells(*IN_CI, "own loop")
 @pytest.mark.parametrize("case", [*CASES, "own loop"])
 def test_a_script_reads_the_values_of_ddp(results, case):
     for stock, ours in results[case]:
@@ -239,13 +238,11 @@ def test_a_script_reads_the_values_of_ddp(results, case):
         assert ours["seen"] == approximate(stock["seen"])
 
 
-@pytest.mark.ci_cells(*(case for case in IN_CI if CASES[case][3] is not None))
 @pytest.mark.parametrize("case", [case for case, row in CASES.items() if row[3] is not None])
 def test_metrics_are_exchanged_only_as_often_as_they_can_be_read(results, case):
     assert [ours["exchanges"] for _, ours in results[case]] == [CASES[case][3]] * 2
 
 
-@pytest.mark.ci_cells(*IN_CI)
 @pytest.mark.parametrize("case", CASES)
 def test_the_first_worker_names_the_cause_once(results, case):
     (_, first), (_, second) = results[case]

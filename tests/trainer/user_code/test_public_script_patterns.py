@@ -135,6 +135,7 @@ def results(tmp_path_factory):
     return run(2, all_scenarios, str(tmp_path_factory.mktemp("reports")))[0]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 @needs_exact_losses
 def test_situations_from_public_reports(results):

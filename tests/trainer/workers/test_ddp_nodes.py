@@ -29,7 +29,7 @@ from tests.trainer import runs
 from tests.trainer.runs import Rows, shallow_model, weights
 from tests.trainer.signals import Signal
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.exhaustive]
 
 PLAIN = {"topology": "complete", "gossip_between": "nodes"}
 STREAM = {"averaging": "stream(3, 2)"}
@@ -304,7 +304,6 @@ def launch(processes, folder, functions):
     return run_cases(processes, call, {f.__name__: (f, str(folder / f.__name__)) for f in functions})
 
 
-@pytest.mark.ci_cells("4")
 @pytest.mark.parametrize("processes", [4, 6])
 def test_nodes_of_two_and_three_train_and_store_what_two_single_workers_do(tmp_path, processes):
     single = launch(2, tmp_path / "2", [train_for_comparison, measure_state])
@@ -334,7 +333,6 @@ def test_checkpoints_auto_and_the_setting_on_four_processes(tmp_path):
     assert len(launch(4, tmp_path, checks)) == len(checks)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("processes", "check"),
     [

@@ -24,7 +24,7 @@ from tests.trainer import runs
 from tests.trainer.sharded_runs import build_model, trainer, weights
 from tests.versions import needs_fsdp_on_cpus
 
-pytestmark = [pytest.mark.processes, needs_fsdp_on_cpus]
+pytestmark = [pytest.mark.processes, needs_fsdp_on_cpus, pytest.mark.exhaustive]
 
 
 def trained(rank: int, folder: str, resume: bool, how: dict[str, Any]) -> dict[str, Any]:
@@ -104,7 +104,6 @@ def _train_with_auto_on_a_slow_link(rank: int, folder: str) -> list[dict[str, An
         return [trained(rank, folder, resume, how) for resume in (False, True)]
 
 
-@pytest.mark.exhaustive
 def test_streamed_gossip_resumes_exactly_and_saves_the_final_model(sharded, folder: Path):
     first = sharded["stream"][0][0]
     assert any(line.get("averaging", "").startswith("stream(") for line in first["logs"])
@@ -145,7 +144,6 @@ def test_balancing_keeps_equal_shares_and_says_so(sharded):
     assert torch.equal(trained, sharded["first"][0][0]) and "FSDP" in warning
 
 
-@pytest.mark.exhaustive
 def test_quantized_gradients_resume_bit_for_bit(sharded):
     whole, again = sharded["int4"], sharded["int4 again"]
     for result, other in zip(whole, again, strict=True):

@@ -208,6 +208,7 @@ def test_one_and_two_workers_take_the_scripts_steps(tmp_path, subtests):
         assert count_tokens(*equal) == count_tokens(*alone["causal"])
 
 
+@pytest.mark.exhaustive
 def test_each_kind_of_head_ignores_its_padding(tmp_path):
     processes.run(1, scripts.check_heads_ignore_padding, str(tmp_path), TYPICAL_HEADS, timeout=280)
 
@@ -265,6 +266,7 @@ def train_with_faults(rank, store, folder):
     return run | {"shares_tokens": faults.trainer.plugin.handler.state.shares.by_tokens}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.python313
 def test_a_failed_and_a_returning_machine_change_nothing(tmp_path):
     (expected,) = processes.run(1, train_ten_steps, str(tmp_path))

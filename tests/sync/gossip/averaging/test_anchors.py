@@ -143,6 +143,7 @@ for name in ("diloco(int4)", "diloco(bf16)", "sparseloco(0.5, 0.7)"):
 """
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_anchors_are_equal_with_and_without_fused_multiply_add(capsys):
     exec(ANCHORS, {})

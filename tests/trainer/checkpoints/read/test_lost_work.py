@@ -231,7 +231,7 @@ def passed(request, tmp_path_factory):
     return run_cases(2, check, select_cases(request, cases))
 
 
-@pytest.mark.ci_cells("*-gossip", "resume_exactly*-plain")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", CASES)
 def test_two_machines(passed, name):
     assert passed[name] == [name.partition("-")[0]] * 2

@@ -169,6 +169,7 @@ def failures(tmp_path_factory):
     return run_cases(2, check, cases)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 @pytest.mark.parametrize("name", CASES)
 def test_with_and_without_a_manifest(failures, name):

@@ -277,7 +277,7 @@ def passed(request, tmp_path_factory):
     return run_cases(2, check, select_cases(request, cases))
 
 
-@pytest.mark.ci_cells(*(f"{law.__name__}-{modes.split()[-1]}" for law, modes in LAWS.items()))
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", CASES)
 def test_a_script_on_two_disks_may(passed, name):
     assert passed[name] == [name.partition("-")[0]] * 2
