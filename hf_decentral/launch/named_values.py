@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from itertools import pairwise
 from typing import Any
 
-import yaml
+from ruamel.yaml import YAML, YAMLError
 
 type NamedValue = tuple[str, str]
 """A name and a text. Each text also comes once with an empty name."""
@@ -33,8 +33,8 @@ def list_named_values(text: str, suffix: str) -> list[NamedValue] | None:
             return list(_iterate_data(tomllib.loads(text)))
         if suffix in (".yaml", ".yml"):
             # This loader keeps all values as text, and accepts any library's tags.
-            return list(_iterate_data(list(yaml.load_all(text, yaml.BaseLoader))))
-    except (SyntaxError, ValueError, RecursionError, yaml.YAMLError):
+            return list(_iterate_data(list(YAML(typ="base", pure=True).load_all(text))))
+    except (SyntaxError, ValueError, TypeError, RecursionError, YAMLError):
         pass
     return None
 
@@ -52,7 +52,7 @@ def _iterate_data(document: Any) -> Iterator[NamedValue]:
                 pending += [("", item) for item in value]
                 pending += [(flag, item) for flag, item in pairwise(value) if _is_flag(flag)]
             else:
-                pending += value.items()
+                pending += [(str(key), item) for key, item in value.items()]
                 # As Kubernetes lists variables, and as wandb and Hydra wrap a setting.
                 own_name = value["name"] if isinstance(value.get("name"), str) else name
                 pending += [(own_name, value[key]) for key in ("value", "default") if key in value]

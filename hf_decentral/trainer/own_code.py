@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+from collections.abc import Mapping
 
 import torch
 from torch import nn
@@ -89,7 +90,7 @@ def find_unknown_code(trainer: Trainer) -> str:
 
 
 def _list_global_hooks() -> list[object]:
-    tables = [_global_optimizer_pre_hooks, _global_optimizer_post_hooks]
+    tables: list[Mapping[int, object]] = [_global_optimizer_pre_hooks, _global_optimizer_post_hooks]
     tables += [getattr(nn.modules.module, f"_global{name}") for name in _LAYER_HOOKS]
     return [hook for table in tables for hook in table.values()]
 

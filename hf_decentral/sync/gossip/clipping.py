@@ -24,7 +24,9 @@ from hf_decentral.sync.replicas.parameters import is_dtensor
 class Worker(Protocol):
     """What gossips, with the recent norms of its gradients."""
 
-    recent_steps: RecentSteps
+    @property
+    def recent_steps(self) -> RecentSteps:
+        """Its moving averages."""
 
     @property
     def workers(self) -> int:

@@ -195,7 +195,7 @@ class _Tree:
 
 
 def _mount(source: str, target: Path, kind: str = "", flags: int = 0, options: str = "") -> None:
-    words = map(os.fsencode, (source, target, kind))
+    words = map(os.fsencode, (source, str(target), kind))
     if ctypes.CDLL(None, use_errno=True).mount(*words, ctypes.c_ulong(flags), options.encode()):
         code = ctypes.get_errno()
         raise OSError(code, f"cannot mount {source}: {os.strerror(code)}")

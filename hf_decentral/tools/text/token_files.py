@@ -62,7 +62,7 @@ class TokenShards:
             index = np.arange(*index.indices(len(self)))
         files = np.searchsorted(self._starts, index, side="right") - 1
         tokens = np.empty(index.shape, np.uint32)
-        for file in np.unique(files):
+        for file in np.unique(files).tolist():
             inside = files == file
             tokens[inside] = self._read(self._spans[file], index[inside] - self._starts[file])
         return tokens
