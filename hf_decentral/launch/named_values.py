@@ -67,7 +67,7 @@ def _iterate_python(tree: ast.AST) -> Iterator[NamedValue]:
             yield from (("", text) for text in _list_texts(node))
         for name, value in _list_bindings(node):
             if isinstance(value, ast.Tuple) and len(value.elts) == 2 and LOGIN.fullmatch(name):
-                name, value = "password", value.elts[1]
+                yield from (("password", text) for text in _list_texts(value.elts[1]))
             yield from ((name, text) for text in _list_texts(value))
 
 

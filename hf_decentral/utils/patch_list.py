@@ -178,9 +178,7 @@ PATCHES = {
     # And that of its other kinds of data sets.
     "datasets": [Patch("script_patches.single_gpu.services", "Dataset.push_to_hub", _SCRIPTS, "ignore")],
     "huggingface_hub.utils._http": [
-        Patch(
-            "tools.bench.harmless", "set_client_factory default_client_factory", "the client can be read-only"
-        )
+        Patch("tools.bench.harmless", "set_client_factory", "the client can be read-only")
     ],
     "huggingface_hub._login": [
         Patch(
@@ -270,6 +268,7 @@ _PUBLIC = "the library has a public name for it"
 
 # We use these private members of each class without patching them.
 PRIVATE_NAMES = {
+    "huggingface_hub.utils._http": [Patch("tools.bench.harmless", "default_client_factory", _PUBLIC)],
     "torch.nn.parallel:DistributedDataParallel": [Patch("sync.allreduce.reducer", "_sync_buffers", _PUBLIC)],
     "accelerate.state:AcceleratorState": [Patch("plugin", "_shared_state", _PUBLIC)],
     "accelerate.state:PartialState": [Patch("script_patches", "_shared_state", _SCRIPTS)],

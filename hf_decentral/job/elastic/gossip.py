@@ -41,7 +41,7 @@ class ElasticGossip(ElasticHandler):
 
     @cached_property
     def recent_steps(self) -> RecentSteps:
-        """This host's recent gradient norms. After a restart they begin anew."""
+        """This host's recent gradient norms. A restart forgets them."""
         return RecentSteps()
 
     @property

@@ -142,10 +142,6 @@ def observe(folder, library, name):
             return str(error), read_warnings()
 
 
-def run_behaviours(root, library, node_size, names=BEHAVIOURS):
-    if {"deleted file", "edited file", "export"}.intersection(
-        names
-    ):  # these change the checkpoint of "resume"
-        names = ["resume", *names]
-    cases = {f"{library} {name}": (observe, {"library": library, "name": name}) for name in names}
+def run_behaviours(root, library, node_size):
+    cases = {f"{library} {name}": (observe, {"library": library, "name": name}) for name in BEHAVIOURS}
     return runs.run_on_nodes(node_size, root, cases)

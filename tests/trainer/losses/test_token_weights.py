@@ -85,7 +85,7 @@ def run_cases(rank, folder):
         "share": learn_share(f"{folder}/whole"),
         "resumed": learn_share(f"{folder}/resumed", f"{folder}/whole/checkpoint-{STEPS - 5}"),
         "own counts": learn_share(f"{folder}/own", average_tokens_across_devices=False),
-        "balanced": learn_first_word(f"{folder}/balanced", balance="auto"),
+        "balanced": learn_first_word(f"{folder}/balanced", balance="speed"),
         "no label at all": train(folder, Coin(0.0), texts=([-100.0] * 15,)),
         "stock loss": train(folder, Coin(0.0)),
         "unfiltered": train(folder, Coin(0.0), logging_nan_inf_filter=False),
