@@ -6,7 +6,6 @@ Run as a module, this waits until nobody uses a folder any more. So even a kille
 from __future__ import annotations
 
 import fcntl
-import getpass
 import os
 import re
 import shutil
@@ -25,7 +24,8 @@ from hf_decentral.tools.bench.namespaces import remove_stale_namespaces
 
 _VARIABLE = "HF_DECENTRAL_TRIAL"  # marks the trial's processes
 _DISKS = "ext4", "xfs", "btrfs", "zfs", "f2fs"  # which can hold an overlay's changes, unlike NFS
-_HUB_FOLDER = re.compile(r"(models|datasets|spaces)--.+")  # in any cache_dir
+# These are known by their names, wherever they lie.
+_CACHE_NAME = re.compile(r"(models|datasets|spaces)--.+|torchinductor_.+")
 
 
 class TrialFolder:
@@ -95,8 +95,8 @@ def _keep_downloads(folder: Path) -> None:
     caches = [cache for cache in _list_caches() if not Path.cwd().is_relative_to(cache)]
     for layer in folder.glob("node-*"):
         for source, path in sandbox.iterate_changes(layer):
-            is_from_hub = any(map(_HUB_FOLDER.fullmatch, path.parent.parts))
-            is_cached = is_from_hub or any(map(path.is_relative_to, caches))
+            is_named = any(map(_CACHE_NAME.fullmatch, path.parent.parts))
+            is_cached = is_named or any(map(path.is_relative_to, caches))
             if not is_cached or ".incomplete" in str(path) or os.path.lexists(path):
                 continue
             with suppress(OSError):  # the script can download it again
@@ -118,8 +118,8 @@ def _list_caches() -> list[Path]:
         "TRITON_CACHE_DIR": "~/.triton/cache",
     }
     folders = [Path(os.environ.get(name) or default).expanduser() for name, default in defaults.items()]
-    inductor = os.environ.get("TORCHINDUCTOR_CACHE_DIR")
-    folders.append(Path(inductor or f"{tempfile.gettempdir()}/torchinductor_{getpass.getuser()}"))
+    if os.environ.get("TORCHINDUCTOR_CACHE_DIR"):
+        folders.append(Path(os.environ["TORCHINDUCTOR_CACHE_DIR"]))
     return [folder.resolve() for folder in folders]
 
 
