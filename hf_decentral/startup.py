@@ -16,19 +16,21 @@ def _run_hook() -> None:
     package.__path__ = [os.path.dirname(__file__)]
     loaded_before = set(sys.modules)
     sys.modules.setdefault(package.__name__, package)
+    from hf_decentral.hook.command import parse_python_command
     from hf_decentral.hook.restart import run_hook
 
     for name in sys.modules.keys() - loaded_before:
         if name.partition(".")[0] == package.__name__:
             del sys.modules[name]  # The script must get the real package.
-    if not _forget_shadowed_modules(loaded_before):  # such a program cannot import torch either
+    command = parse_python_command(sys.orig_argv[1:])
+    program = os.path.realpath(os.curdir if command is None or command.is_module else command.program)
+    folder = program if os.path.isdir(program) else os.path.dirname(program)
+    if not _forget_shadowed_modules(folder, loaded_before):  # such a program cannot import torch either
         run_hook()
 
 
-def _forget_shadowed_modules(loaded_before: set[str]) -> bool:
-    """Unload the standard modules that the program has its own of, and return whether there are any."""
-    program = sys.argv[0]
-    folder = os.curdir if program in ("", "-c", "-m") else os.path.dirname(os.path.realpath(program))
+def _forget_shadowed_modules(folder: str, loaded_before: set[str]) -> bool:
+    """Unload the standard modules of which a program's folder has its own; return whether there are any."""
     shadowed = []
     for name in sys.modules.keys() - loaded_before:
         path = os.path.join(folder, name.partition(".")[0])
@@ -50,6 +52,6 @@ if __name__ == "startup_hook":
             "Put `-m hf_decentral.run` before the script's name, or set HF_DECENTRAL_AUTORUN=0 to run it as "
             "written.\n"
         )
-        is_worker = "LOCAL_RANK" in os.environ or "accumadam" in " ".join(sys.argv).lower()
-        if is_worker and sys.argv[0] != "-c":
+        is_worker = "LOCAL_RANK" in os.environ or "accumadam" in " ".join(sys.orig_argv).lower()
+        if is_worker and sys.orig_argv[1:2] != ["-c"]:
             os._exit(1)  # SystemExit would be shown as a crash of the interpreter.

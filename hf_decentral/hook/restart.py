@@ -26,6 +26,7 @@ from hf_decentral.hook.settings import (
     find_setting_sources,
     has_optim_setting,
     is_deepspeed_runner,
+    is_task_of_srun_or_mpirun,
     list_method_variables,
     pack_settings_for_nodes,
     unpack_forwarded_settings,
@@ -98,7 +99,9 @@ def _do_settings_require_restart(command: PythonCommand) -> bool:
 
     A script that is left to read its settings itself is marked in the environment.
     """
-    requires_restart = find_setting_sources()
+    # A task's shell also runs commands such as `hf download`, and launchers such as `trl`.
+    is_command = not (command.is_module or command.program.endswith(".py"))
+    requires_restart = {} if is_command and is_task_of_srun_or_mpirun() else find_setting_sources()
     if needs_accumadam(command):
         requires_restart["--optim"] = True
     sources = list(requires_restart)

@@ -14,7 +14,7 @@ from hf_decentral.hook.launcher import extract_launcher_flags, find_launcher_con
 
 # DeepSpeed's launcher forwards only variables with certain prefixes to other nodes. PYTHON is one of those.
 _FORWARDED_VARIABLE = "PYTHON_HF_DECENTRAL_SETTINGS"
-_RANK_VARIABLES = "LOCAL_RANK", "OMPI_COMM_WORLD_RANK", "PMI_RANK", "MV2_COMM_WORLD_RANK"
+_MPI_VARIABLES = "OMPI_COMM_WORLD_RANK", "PMI_RANK", "MV2_COMM_WORLD_RANK"
 RESUME_VARIABLE = "HF_DECENTRAL_RESUME"
 # The next three patterns match the settings that change a run by themselves, and so cause a restart. They are
 # loose on purpose: a misspelt name must reach the settings parser, which reports it.
@@ -47,12 +47,19 @@ def read_ascii_characters(path: str) -> str | None:
     return None
 
 
-def _is_started_by_launcher() -> bool:
-    if any(name in os.environ for name in (*_RANK_VARIABLES, _FORWARDED_VARIABLE)):
-        return True
-    # Slurm gives these to the shell of a batch script too, which is no step.
+def is_task_of_srun_or_mpirun() -> bool:
+    """Return whether one of those has started this process, or its shell, with no other launcher between."""
+    if "LOCAL_RANK" in os.environ or _FORWARDED_VARIABLE in os.environ:
+        return False
+    # Slurm gives its variables to the shell of a batch script too, which is no step.
     is_batch_script = "SLURM_JOB_ID" in os.environ and "SLURM_STEP_ID" not in os.environ
-    if "SLURM_PROCID" in os.environ and os.environ.get("SLURM_NTASKS", "1") != "1" and not is_batch_script:
+    is_in_step = "SLURM_PROCID" in os.environ and not is_batch_script
+    has_peers = os.environ.get("SLURM_NTASKS", "1") != "1"
+    return (is_in_step and has_peers) or any(name in os.environ for name in _MPI_VARIABLES)
+
+
+def _is_started_by_launcher() -> bool:
+    if "LOCAL_RANK" in os.environ or _FORWARDED_VARIABLE in os.environ or is_task_of_srun_or_mpirun():
         return True
     # With a single process, `accelerate launch` sets no rank either, so look at the parent's command line.
     parents = list_parent_commands()

@@ -10,7 +10,7 @@ from functools import cache, lru_cache
 from itertools import pairwise, starmap
 from pathlib import Path
 
-from hf_decentral.launch.named_values import LOGIN, SUFFIXES, NamedValue, list_named_values
+from hf_decentral.launch.named_values import DOCSTRING, LOGIN, SUFFIXES, NamedValue, list_named_values
 
 _COPY = re.compile(
     r" \(\d+\)| - copy| copy|\.(bak|old|orig)$|(?<=\.txt)\.txt$|~$"
@@ -39,36 +39,42 @@ _CHECKSUM_PATHS = re.compile(r"(^|/)refs/|(sha\d*|md5|hash|sums?|commit|rev(isio
 _SENTENCES = re.compile(rb"([A-Z][a-z']*(,?\s+[A-Za-z][a-z']*){2,}[.!?]\s*)+")
 # These match a name's words, joined by "_". What follows a secret's noun may make it a mere reference.
 _PASSWORD_NAME = re.compile(
-    r"(.*pass(word|wd|phrase)|(.*_)?(api|access|secret|private|wandb)_?key"
+    r"(.*pass(word|wd|phrase)|(.*_)?(api|access|secret|private|wandb)_?keys?"
     r"|(.*_)?(hf|hub|huggingface|wandb|git[a-z]*|api|access|auth|bot)_?token)(_.*)?|(.*_)?secret"
 )
 _REFERENCE = re.compile(
     r".*_(env|var(iable)?|name|id|file|path|dir|url|header|field|param|flag|ref|prompt|pattern|type|label)s?"
+    r"|.*_(regex|prefix)|(.*_)?cache_key"
 )
 _SHORT_PASSWORD_NAME = re.compile(r"(.*_)?(pass|pwd?)")  # which a forward pass and a folder have too
 _KEY_NAME = re.compile(r"(.*_)?(key|token|secret|login|authorization|bearer)(_.*)?")  # as tokenizers have too
 _WORD = re.compile(r"[\w+-]+")
 _WORD_OF_NAME = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])")
 _HARMLESS_VALUES = re.compile(r"(?i)|true|false|yes|no|none|null|empty|\d{1,3}|--.*|\$.*|<secret:\w+>")
-# Templates, paths, numbers, the names of variables, and what manuals write.
+# Templates, paths, a vocabulary's numbers, the names of variables, and what manuals write.
 _NO_PASSWORD = re.compile(
-    r".{,3}|.*((.)\2{3}|\.\.\.).*|[-<{%/~\[].*|\.\.?/.*|\d{,7}|[A-Z]+(_[A-Z\d]+)*|(?i:your.*|dummy|example|value|change.?me|test)"
+    r".{,3}|\d{,5}|[-<{/~\[].*|\.\.?/.*|.*/.*\.[a-z]+|\$[({].*|\$([A-Z\d_]+|[a-z_]+)|%(\(.*|\w+%)|[A-Z]{,8}"
+    r"|[A-Z]+(_[A-Z]+)+|(?P<one>.)(?P=one)+|(?i:.*(x{4}|\*{3}|\.{3}).*|your.*|dummy|example|value|change.?me|test)"
+    r"|(?i:true|false|none|null|empty)"
 )
-_PASSWORD_IN_URL = re.compile(r"://[^\s/:@]*:([^\s/@$][^\s/@]*)@")
+_APP_PASSWORD = re.compile(r"([a-z]{4} ){3}[a-z]{4}")  # the one kind that has spaces, from Google
+_PASSWORD_IN_URL = re.compile(r"://[^\s/:@]*:([^\s/@$][^\s/]*)@")
 # What a shell or a library parses out of a text: NAME=value, name = "value", --name value, Bearer value.
 _SETTING_IN_TEXT = re.compile(
     r"(?<![\w.-])(?=([\w.-]++)(=|[\"']?\]?\s*[:?]?[:=]\s*(?=[\"'])| )([\"']?)([^\s\"'`,;&()\[\\]++)(?![(\[]))"
 )
 _SETTING_IN_LINE = re.compile(r"(?m)^[ \t]*([\w.-]++)[ \t]*[:?]?[:=][ \t]*(\S+)[ \t]*(?:#.*)?\r?$")
+_EXAMPLE = re.compile(r"(?m)^\s*(>>>|\.\.\.) .*")
 _COMMENT = re.compile(r"#.*")
 _PLACEHOLDER = re.compile(r"<secret:(\w+)>")
 DATA_SUFFIXES = (".jsonl", ".csv", ".tsv", ".parquet", ".arrow")
 # Files for a shell, a scheduler or a person. Those of make, Docker and their like are named "...file".
 _SHELL_NAMES = re.compile(
-    r".*\.([a-z]{,2}sh|ps1|bat|cmd|mk|sbatch|slurm|pbs|lsf|sge|q?sub|job|condor|ipynb|out|err|[oe]\d{3,})"
+    r".*\.((ba|z|k|t?c|fi)?sh|ps1|bat|cmd|mk|sbatch|slurm|pbs|lsf|sge|q?sub|job|ipynb|out|err|[oe]\d{3,})"
     r"|.*\.log(\.\d+)?|(.*[-_.])?logs?\.txt|(.*\.)?((gnu)?make|docker|container|just|jenkins|vagrant)file(\..*)?"
 )
 _SHELL_START = re.compile(rb"#!(?!.*python)|#(SBATCH|PBS|BSUB)")
+_SHORTEST_PASSWORD = 6
 _FEWEST_CHARACTERS = 8
 _LONGER_THAN_A_WORD = 16
 _ALPHANUMERIC_TO_A = re.sub(rb"[A-Za-z0-9]", b"a", bytes(range(256)))
@@ -117,7 +123,7 @@ def list_texts(path: str | Path) -> list[str]:
         return []
     text = _read_content(path).decode(errors="replace")
     values = list_named_values(text, Path(name).suffix)
-    return _COMMENT.sub("", text).splitlines() if values is None else [value for _, value in values]
+    return _COMMENT.sub("", text).splitlines() if values is None else [own for key, own in values if not key]
 
 
 def _get_original_name(path: str | Path) -> str:
@@ -155,7 +161,7 @@ def _may_name_secret(content: bytes) -> bool:
 
 @lru_cache(maxsize=1 << 16)
 def _may_name_password(word: str) -> bool:
-    return bool(LOGIN.fullmatch(word)) or _is_named_secret(word, "a1")
+    return bool(LOGIN.fullmatch(word)) or _is_named_secret(word, "a1" * _SHORTEST_PASSWORD)
 
 
 def _iterate_settings(name: str, content: bytes) -> Iterator[NamedValue]:
@@ -168,7 +174,9 @@ def _iterate_settings(name: str, content: bytes) -> Iterator[NamedValue]:
     elif suffix != ".json":
         values += [("", comment) for comment in _COMMENT.findall(text)]
     for key, value in values:
-        if key:
+        if key == DOCSTRING:
+            value = _EXAMPLE.sub("", value)
+        elif key:
             yield key, value
             continue
         yield from (("password", found) for found in _PASSWORD_IN_URL.findall(value))
@@ -182,10 +190,17 @@ def _iterate_settings(name: str, content: bytes) -> Iterator[NamedValue]:
 
 def _is_secret(name: str, value: str) -> bool:
     """Return whether a text in a file, which is given to this name, looks like a password or a key."""
-    if not _is_named_secret(name, value) or _HARMLESS_VALUES.fullmatch(value):
+    if not _is_named_secret(name, value) or _NO_PASSWORD.fullmatch(value):
         return False
-    is_a_name = _PASSWORD_NAME.fullmatch(_join_words(value)) and not any(map(str.isdigit, value))
-    return not (" " in value or is_a_name or _NO_PASSWORD.fullmatch(value))
+    if " " in value:
+        return bool(_APP_PASSWORD.fullmatch(value))
+    has_digit = any(map(str.isdigit, value))
+    is_a_name = value.isidentifier() and (value.isupper() or (value.islower() and not has_digit))
+    if is_a_name and _PASSWORD_NAME.fullmatch(_join_words(value)):
+        return False
+    # A service's keys are no words, unlike the "ollama" that a local server takes.
+    is_chosen_by_user = any(word in name.lower() for word in ("pass", "pw", "secret"))
+    return is_chosen_by_user or has_digit or len(value) >= _LONGER_THAN_A_WORD
 
 
 def _is_named_secret(name: str, value: str) -> bool:
@@ -196,8 +211,8 @@ def _is_named_secret(name: str, value: str) -> bool:
     if _PASSWORD_NAME.fullmatch(words):
         return True
     if _SHORT_PASSWORD_NAME.fullmatch(words):
-        return _has_letter_and_digit(value) and "_" not in value
-    is_key = _KEY_NAME.fullmatch(words) and _LONG_WORD.search(os.fsencode(value))
+        return _has_letter_and_digit(value) and "_" not in value and len(value) >= _SHORTEST_PASSWORD
+    is_key = _KEY_NAME.fullmatch(words) and _LONG_WORD.search(value.encode(errors="replace"))
     return (
         bool(is_key) and _is_random(value) and _has_letter_and_digit(value) and not value.endswith("EXAMPLE")
     )

@@ -11,14 +11,17 @@ from collections.abc import Iterator
 from itertools import pairwise
 from typing import Any
 
-from ruamel.yaml import YAML, YAMLError
+from ruamel.yaml import YAML
+from ruamel.yaml.error import YAMLError
 
 type NamedValue = tuple[str, str]
 """A name and a text. Each text also comes once with an empty name."""
+DOCSTRING = "#"
+"""The name of a docstring."""
 
 SUFFIXES = (".py", ".json", ".yaml", ".yml", ".toml")
 _ACCESSOR = re.compile(r"get|set|put|pop")  # as in os.getenv(name, default)
-LOGIN = re.compile(r"(?i).*(login|auth)")  # which take a user and a password
+LOGIN = re.compile(r"(?i)(.*_)?login|auth|.*(basic|digest)_?auth")  # which take a user and a password
 
 
 def list_named_values(text: str, suffix: str) -> list[NamedValue] | None:
@@ -34,7 +37,7 @@ def list_named_values(text: str, suffix: str) -> list[NamedValue] | None:
         if suffix in (".yaml", ".yml"):
             # This loader keeps all values as text, and accepts any library's tags.
             return list(_iterate_data(list(YAML(typ="base", pure=True).load_all(text))))
-    except (SyntaxError, ValueError, TypeError, RecursionError, YAMLError):
+    except (SyntaxError, ValueError, TypeError, AssertionError, RecursionError, MemoryError, YAMLError):
         pass
     return None
 
@@ -49,7 +52,7 @@ def _iterate_data(document: Any) -> Iterator[NamedValue]:
         elif isinstance(value, dict | list) and id(value) not in seen:
             seen.add(id(value))
             if isinstance(value, list):
-                pending += [("", item) for item in value]
+                pending += [(name, item) for item in value]
                 pending += [(flag, item) for flag, item in pairwise(value) if _is_flag(flag)]
             else:
                 pending += [(str(key), item) for key, item in value.items()]
@@ -63,8 +66,8 @@ def _iterate_python(tree: ast.AST) -> Iterator[NamedValue]:
     for node in ast.walk(tree):  # which yields a statement before its parts
         if isinstance(node, ast.Expr):
             docstrings.add(node.value)
-        elif isinstance(node, ast.Constant) and node not in docstrings:
-            yield from (("", text) for text in _list_texts(node))
+        elif isinstance(node, ast.Constant):
+            yield from ((DOCSTRING if node in docstrings else "", text) for text in _list_texts(node))
         for name, value in _list_bindings(node):
             if isinstance(value, ast.Tuple) and len(value.elts) == 2 and LOGIN.fullmatch(name):
                 yield from (("password", text) for text in _list_texts(value.elts[1]))
@@ -110,10 +113,12 @@ def _list_texts(node: ast.expr | None) -> list[str]:
             return [text]
         case ast.Constant(bytes(content)):
             return [content.decode("latin-1")]
-        case ast.BoolOp(values=values) | ast.JoinedStr([_] as values):
+        case ast.BoolOp(values=values) | ast.List(values) | ast.JoinedStr([_] as values):
             return [text for value in values for text in _list_texts(value)]
         case ast.IfExp():
             return _list_texts(node.body) + _list_texts(node.orelse)
+        case ast.Call(ast.Attribute(value, "encode" | "strip")) | ast.Call(ast.Name("SecretStr"), [value]):
+            return _list_texts(value)
         case ast.Call():
             return _list_texts(_find_default(node))
     return []

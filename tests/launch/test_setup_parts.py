@@ -38,7 +38,16 @@ PYTHON_WITH_PASSWORD = [
     'x = os.getenv("DB_PASSWORD", "swordfish")',
     'password = os.environ.get("P") or "swordfish"',
     'parser.add_argument(\n    "-p",\n    "--password",\n    default="swordfish",\n)',
-    'api_key: str = field(default="swordfish")',
+    'api_key: str = field(default="swordfish12")',
+    *(
+        f"DB_PASSWORD = {value!r}"
+        for value in ("MyPassword!", "Summer20000!", "ADMIN_2024", "123456", "$tr0ngPass9")
+    ),
+    'API_KEYS = ["KQWZPXMLTRBHHAUE"]',
+    'password = "swordfish".encode()',
+    'password = SecretStr("swordfish")',
+    'SMTP_PASSWORD = "abcd efgh ijkl mnop"',
+    '"""Connects to mysql://root:p@ss9word@host."""',
     'URL = "redis://:swordfish@host"',
     'os.environ["PGPASSWORD"] = "swordfish"',
     'def connect(host, *, password="swordfish"): ...',
@@ -73,6 +82,10 @@ PYTHON_WITHOUT_PASSWORD = [
     'parser.add_argument("--password", "-p", help="--password must be given")',
     'def f():\n    """>>> connect(password="swordfish")"""',
     "# connect(password=given)",
+    'OpenAI(api_key="ollama"); load(use_auth_token="auto"); check_auth(request, "read")',
+    'first_pass = "conv1"; PASSWORD_REGEX = "^[a-z]{8,}$"; cache_key = "0123456789abcdef0123456789abcdef"',
+    'key = "checkpoints/Llama3Instruct8B2024/model.pt"',
+    'key = "\\ud83d cut"; password = None',
 ]
 
 
@@ -191,7 +204,7 @@ def test_the_launcher_logs_in_before_it_imports_torch():
         *(("db.py", source) for source in PYTHON_WITH_PASSWORD),
         *(("db.yaml", text) for text in YAML_WITH_PASSWORD),
         ("db.ini", "[db]\r\npassword = swordfish\r\n" + "; note\n" * 1000),
-        ("Makefile", "API_KEY := swordfish\n"),
+        ("Makefile", "PASSWORD := swordfish\n"),
         ("README.md", "Connect with `host=db password=hunter2`."),
     ],
     ids=lambda value: str(value)[:20],
@@ -260,10 +273,11 @@ def test_what_python_does_not_read_stays_unless_something_names_it(project, name
 
 
 def test_a_pattern_or_a_script_that_is_sent_can_name_a_file(project):
-    files = {"train.py": "open(f'{split}.out'); run('./a.sh')", "a.sh": ". b.sh  # c.sh"}
-    for name, text in (files | dict.fromkeys(["train.out", "b.sh", "c.sh"], "")).items():
+    files = {"train.py": "glob('*.err'); run('./a.sh'); open(f'{run}.log')", "a.sh": ". b.sh  # c.sh"}
+    names = ["b.sh", "c.sh", "x.err", "old.log", "train.out", "test.in", "test.out", "cube.mesh"]
+    for name, text in (files | dict.fromkeys(names, "")).items():
         Path(name).write_text(text)
-    assert WorkingFolder().left_out[UNREAD] == ["c.sh"]
+    assert WorkingFolder().left_out[UNREAD] == ["c.sh", "old.log", "train.out"]
 
 
 def test_this_package_holds_no_credential_and_so_is_uploaded_whole():

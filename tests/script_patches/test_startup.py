@@ -83,6 +83,7 @@ def test_a_task_of_srun_or_mpirun_is_a_worker(worker, variables, is_worker):
     del worker["LOCAL_RANK"], worker["TORCHELASTIC_RUN_ID"]
     worker.update(word.split("=") for word in variables.split())
     assert restart.build_reexec_arguments(["train.py"]) == ([*RUN, "train.py"] if is_worker else None)
+    assert restart.build_reexec_arguments(["/venv/bin/hf", "download"]) is None
 
 
 @pytest.mark.parametrize(
@@ -355,7 +356,7 @@ def test_other_programs_run_and_say_what_they_have_ignored(tmp_path):
     [site] = tmp_path.glob("venv/lib/*/site-packages")
     shutil.copytree(ROOT / "startup", site, dirs_exist_ok=True)
     (site / "a.pth").write_text(str(ROOT))
-    files = {"app/__main__.py": "print('ran')", "own/main.py": "import ast", "own/ast.py": "print('ran')"}
+    files = {"app/__main__.py": "print('ran')", "own/__main__.py": "import ast", "own/ast.py": "print('ran')"}
     files |= {"alone/train.py": "import accelerate.state", "alone/accelerate/__init__.py": "print('ran')"}
     files["alone/accelerate/state.py"] = "class PartialState: _shared_state = {'device': 'cpu'}"
     for name, text in files.items():
@@ -374,7 +375,8 @@ def test_other_programs_run_and_say_what_they_have_ignored(tmp_path):
         assert "did not read the settings in DECENTRAL_METHOD" in run(
             program, LOCAL_RANK="0", DECENTRAL_METHOD="auto"
         )
-    assert not run("own/main.py", LOCAL_RANK="0", DECENTRAL_METHOD="auto")
+    for program in ("own", "own/__main__.py"):
+        assert not run(program, LOCAL_RANK="0", DECENTRAL_METHOD="auto")
     assert "did not read the settings in DECENTRAL_METHOD" in run("alone/train.py", DECENTRAL_METHOD="auto")
     assert not run("app", DECENTRAL_METHOD="auto")
 

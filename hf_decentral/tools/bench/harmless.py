@@ -66,7 +66,8 @@ def _let_hub_only_read() -> None:
 
 def _send_if_it_reads(send: Method, request: Any, **kwargs: Any) -> Any:
     path = request.url.path
-    is_read = request.method in ("GET", "HEAD") or (request.method == "POST" and "/paths-info/" in path)
+    is_query = "/paths-info" in path or not ("/api/" in path or ".git/" in path)  # as to a model that answers
+    is_read = request.method in ("GET", "HEAD") or (request.method == "POST" and is_query)
     if is_read and "xet-write-token" not in path:  # with which another client would upload
         return send(request, **kwargs)
     print_notice_once(f"The trial does not send {request.method} {path} to the Hub.")

@@ -6,6 +6,7 @@ Run as a module, this waits until nobody uses a folder any more. So even a kille
 from __future__ import annotations
 
 import fcntl
+import glob
 import os
 import re
 import shutil
@@ -13,6 +14,7 @@ import subprocess
 import sys
 import tempfile
 from contextlib import suppress
+from fnmatch import fnmatch
 from pathlib import Path
 from typing import Self
 
@@ -24,8 +26,10 @@ from hf_decentral.tools.bench.namespaces import remove_stale_namespaces
 
 _VARIABLE = "HF_DECENTRAL_TRIAL"  # marks the trial's processes
 _DISKS = "ext4", "xfs", "btrfs", "zfs", "f2fs"  # which can hold an overlay's changes, unlike NFS
-# These are known by their names, wherever they lie.
-_CACHE_NAME = re.compile(r"(models|datasets|spaces)--.+|torchinductor_.+")
+# These are known by their layout, wherever they lie.
+_CACHED_PATH = re.compile(
+    r"/((models|datasets|spaces)--[^/]+/(blobs|snapshots|refs|\.no_exist)|torchinductor_[^/]+)/"
+)
 
 
 class TrialFolder:
@@ -46,7 +50,8 @@ class TrialFolder:
         disk = earlier._path.parent if earlier else _choose_disk()
         self._path: Path = disk / f"hf-decentral-trial-{name or os.urandom(8).hex()}"
         self.shared = self._path / "shared"
-        self.variables = {_VARIABLE: str(self._path)}
+        # A model's folder in the cache must hold its own weights, and not links to others.
+        self.variables = {_VARIABLE: str(self._path), "HF_HUB_DISABLE_SHARED_BLOBS": "1"}
 
     def __enter__(self) -> Self:
         self._path.mkdir(0o700, exist_ok=True)
@@ -92,11 +97,10 @@ def check_sandbox(allows_writes: bool) -> None:
 
 def _keep_downloads(folder: Path) -> None:
     """Add the trial's new files in the caches of libraries to the real caches. No older file changes."""
-    caches = [cache for cache in _list_caches() if not Path.cwd().is_relative_to(cache)]
+    caches = _list_caches()
     for layer in folder.glob("node-*"):
         for source, path in sandbox.iterate_changes(layer):
-            is_named = any(map(_CACHE_NAME.fullmatch, path.parent.parts))
-            is_cached = is_named or any(map(path.is_relative_to, caches))
+            is_cached = _CACHED_PATH.search(str(path)) or any(fnmatch(str(path), own) for own in caches)
             if not is_cached or ".incomplete" in str(path) or os.path.lexists(path):
                 continue
             with suppress(OSError):  # the script can download it again
@@ -106,21 +110,21 @@ def _keep_downloads(folder: Path) -> None:
                 os.rename(f"{path}.incomplete", path)
 
 
-def _list_caches() -> list[Path]:
-    """Return the folders in which libraries keep data sets, code and compiled kernels."""
+def _list_caches() -> list[str]:
+    """Return patterns for the data sets, code and kernels of libraries, whose caches may hold more."""
     cache = os.environ.get("XDG_CACHE_HOME") or "~/.cache"
     hf_home = os.environ.get("HF_HOME") or f"{cache}/huggingface"
-    defaults = {
-        "HF_DATASETS_CACHE": f"{hf_home}/datasets",
-        "HF_MODULES_CACHE": f"{hf_home}/modules",
-        "TORCH_HOME": f"{cache}/torch",
-        "TORCH_EXTENSIONS_DIR": f"{cache}/torch_extensions",
-        "TRITON_CACHE_DIR": "~/.triton/cache",
+    layouts = {
+        "HF_DATASETS_CACHE": (f"{hf_home}/datasets", "*/*/*/*/*.arrow", "*/*/*/*/dataset_info.json"),
+        "HF_MODULES_CACHE": (f"{hf_home}/modules", "*_modules/*"),
+        "TORCH_HOME": (f"{cache}/torch", "hub/*"),
+        "TRITON_CACHE_DIR": ("~/.triton/cache", "[A-Z2-7]" * 16 + "*/*"),
     }
-    folders = [Path(os.environ.get(name) or default).expanduser() for name, default in defaults.items()]
-    if os.environ.get("TORCHINDUCTOR_CACHE_DIR"):
-        folders.append(Path(os.environ["TORCHINDUCTOR_CACHE_DIR"]))
-    return [folder.resolve() for folder in folders]
+    patterns = []
+    for variable, (default, *inside) in layouts.items():
+        root = Path(os.environ.get(variable) or default).expanduser().resolve()
+        patterns += [f"{glob.escape(str(root))}/{pattern}" for pattern in inside]
+    return patterns
 
 
 def _choose_disk() -> Path:

@@ -15,6 +15,7 @@ from __future__ import annotations
 import logging
 import os
 import re
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 
@@ -38,7 +39,7 @@ _WORD = re.compile(rf"(?<![^\W\d_])({'|'.join(SPLIT_WORDS)})(?![^\W\d_])")
 # The test sets of WMT, IWSLT and FLORES.
 _TEST_SET = re.compile(r"(?<![a-z])(?:(?P<test>newstest|tst|devtest)|newsdev)(?![a-z])")
 _YEAR = re.compile(r"(?<!\d)(?:19|20)\d\d(?!\d)")
-_SHARD = re.compile(r"(?:[-_.]?(?:part|shard))?[-_.]?(?<!\d)(?!(?:19|20)\d\d(?!\d))\d+(?:-of-\d+(?:-\w+)?)?")
+_SHARD = re.compile(r"[-_.]?(?:part|shard)[-_]?\d+|[-_.]\d+-of-\d+(?:-\w+)?|[-_.](?:0\d+|\d)(?!\d)")
 # What the scripts of Moses, subword-nmt and SentencePiece are run to add: train.tok.clean.bpe.32000.en
 _STAGE = re.compile(r"\.(?:tok|clean|lc|tc|true|norm|(?:bpe|spm?)(?:\.?\d+k?)?)(?=\.|$)|^bpe\.")
 
@@ -130,19 +131,32 @@ def assign_text_splits(
 
 
 def drop_working_folders(folder: Path, files: list[Path], is_data: Callable[[Path], bool]) -> list[Path]:
-    """Return the files without those in a subfolder beside a training file, unless that is named as a split.
+    """Return the files without those in a subfolder of a training file's folder, if that has their split too.
 
     A script that prepares a corpus keeps its earlier stages there.
     """
-    complete = {
-        file.parent for file in files if is_data(file) and _infer_split(file.parent, file)[0] == "train"
-    }
+    splits: defaultdict[Path, set[str]] = defaultdict(set)
+    for file in filter(is_data, files):
+        if _EXPLICIT.search(file.name.lower()) or _TEST_SET.search(file.name.lower()):
+            splits[file.parent].add(_infer_pair_split(file.parent, file))
     kept = []
     for file in files:
-        above = next((own for own in reversed(file.parent.parents) if own in complete), None)
-        if above is None or _WORD.search(file.relative_to(above).parts[0].lower()):
+        above = next((own for own in reversed(file.parent.parents) if "train" in splits.get(own, ())), None)
+        is_in_split_folder = above and file.relative_to(above).parts[0].lower() in SPLIT_WORDS
+        if (
+            not above
+            or is_in_split_folder
+            or (_infer_pair_split(above, file) or "train") not in splits[above]
+        ):
             kept.append(file)
     return kept
+
+
+def _infer_pair_split(folder: Path, file: Path) -> str:
+    split = _infer_split(folder, file)[0]
+    if not split and (known := _TEST_SET.search(file.name.lower())):
+        return "test" if known["test"] else "validation"
+    return split
 
 
 def assign_translation_splits(folder: Path, files: list[Path], merges_sets: bool) -> dict[str, list[Path]]:
@@ -157,11 +171,9 @@ def assign_translation_splits(folder: Path, files: list[Path], merges_sets: bool
     )
     for file in by_stage:
         corpus = decoding.strip_compression_suffix(file).with_suffix("")
-        split = _infer_split(folder, file)[0]
+        split = _infer_split(folder, file)[0] if merges_sets else _infer_pair_split(folder, file)
         if not merges_sets:
-            corpus = corpus.with_name(_STAGE.sub("", corpus.name))
-            if not split and (known := _TEST_SET.search(file.name.lower())):
-                split = "test" if known["test"] else "validation"
+            corpus = corpus.with_name(_STAGE.sub("", corpus.name) or corpus.name)
         original = originals.setdefault(corpus, file)
         if original == file:
             splits[split].append(file)
@@ -185,14 +197,17 @@ def assign_translation_splits(folder: Path, files: list[Path], merges_sets: bool
 
 
 def _group_by_set(folder: Path, files: Sequence[Path]) -> list[list[Path]]:
-    """Return the shards of each test set. The preferred set is last: one without a year, or the newest."""
-    sets: dict[tuple[str, int, str], list[Path]] = {}
+    """Return the shards of each test set. The preferred set is last: a plain ``test``, or else the newest."""
+    sets: defaultdict[tuple[bool, str, str], list[Path]] = defaultdict(list)
     for file in files:
-        *parents, name = map(str.lower, file.relative_to(folder).parts)
-        named_folder = next(filter(_WORD.search, parents), None)
-        has_own_name = _WORD.search(name) or _TEST_SET.search(name)
-        key = named_folder if named_folder and not has_own_name else _SHARD.sub("", name)
-        sets.setdefault((max(_YEAR.findall(key), default="none"), -len(key), key), []).append(file)
+        path = str(file.relative_to(folder)).lower()
+        *parents, name = Path(path).parts
+        if not (_WORD.search(name) or _TEST_SET.search(name)):  # its folder names the set
+            name = "/".join(parents)
+        name = _SHARD.sub("", name)
+        year = max(_YEAR.findall(path), default="")
+        is_plain = name.partition(".")[0] in SPLIT_WORDS and not year
+        sets[is_plain, year, name].append(file)
     return [sets[key] for key in sorted(sets)]
 
 

@@ -5,6 +5,7 @@ A ``.bin`` file is a row of little-endian numbers, after a header of 256 int32 i
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from functools import lru_cache
 from pathlib import Path
@@ -18,6 +19,8 @@ from hf_decentral.tools.text import decoding, folders, hub
 
 USUAL_TOKENIZER = "gpt2"
 _SUFFIXES = ".bin", ".npy"
+# A split, or a shard's number, ends the name. So train_labels.npy and training_args.bin are no token files.
+_NAME = re.compile(r"((.*[-_.])?(train|val|valid|validation|dev|test)|.*\d)\.(bin|npy)")
 # By the first number of llm.c's header, for GPT-2's tokens and for Llama 3's. The third one counts them.
 _HEADER_DTYPES = {20240520: "<u2", 20240801: "<u4"}
 _HEADER_BYTES = 1024
@@ -123,16 +126,14 @@ def find_token_files(dataset: str | None, trains_tokenizer: bool) -> TokenFiles 
     if path.is_file():
         return TokenFiles([path], []) if path.suffix in _SUFFIXES else None
     files = folders.list_files(path) if path.is_dir() else []
-    named = [
-        file for file in files if file.suffix in _SUFFIXES and folders.has_split_name_in_path(path, file)
-    ]
-    if not named:
+    named = [file for file in files if _NAME.fullmatch(file.name.lower())]
+    if not any(folders.has_split_name_in_path(path, file) for file in named):
         return None
 
-    has_own_vocabulary = (path / "meta.pkl").exists()
+    has_own_vocabulary = any(file.with_name("meta.pkl").exists() for file in named)
     others = [file for file in files if file.suffix not in (*_SUFFIXES, ".pkl", ".py")]
-    has_text = folders.count_bytes(others) >= _LEAST_TEXT * folders.count_bytes(named)
-    if has_text and (trains_tokenizer or has_own_vocabulary):
+    text_share = folders.count_bytes(others) / max(1, folders.count_bytes(named))
+    if text_share >= _LEAST_TEXT and (trains_tokenizer or has_own_vocabulary):
         return None
     if has_own_vocabulary and trains_tokenizer:
         raise DataError(
@@ -140,22 +141,31 @@ def find_token_files(dataset: str | None, trains_tokenizer: bool) -> TokenFiles 
             "expected GPT-2's tokens, or those of a --tokenizer",
             "give the text from which they were made as the dataset",
         )
+    folders.warn_about_skipped_files(path, [file for file in files if file.suffix != ".py"], named)
     return TokenFiles(*folders.assign_text_splits(path, named, ()))
 
 
 def _read_span(path: Path) -> Span:
+    if path.with_suffix(".idx").exists():
+        raise DataError(
+            f"{str(path)!r} has an index beside it, as fairseq and Megatron write",
+            "expected a plain row of token ids, as nanoGPT or llm.c writes it",
+            "give the text from which it was made as the dataset",
+        )
     try:
         size = path.stat().st_size
         first = np.fromfile(path, "<u4", count=_HEADER_BYTES // 4)
         if path.suffix == ".npy":
             array = np.load(path, mmap_mode="r")
             dtype = array.dtype.str.replace("i", "u")  # so a negative token is too large
-            span = Span(path, dtype, array.offset, array.size)
+            span = Span(path, dtype, array.offset, array.size if array.flags.c_contiguous else 0)
         elif len(first) > 2 and first[0] in _HEADER_DTYPES:
             span = Span(path, _HEADER_DTYPES[first[0]], _HEADER_BYTES, int(first[2]))
         else:
             # Two tokens of 16 bits make a larger number, unless every other token is one of the first eight.
             width = 4 if len(first) and first.max() < _LARGEST_VOCABULARY else 2
+            if width == 4 and first.any() and not first[1::2].any():
+                width = 8
             span = Span(path, f"<u{width}", 0, size // width)
     except (OSError, ValueError, EOFError) as error:
         raise decoding.make_unreadable_file_error(path, error) from error

@@ -42,11 +42,12 @@ os.replace(tempfile.mkstemp()[1], "best.pt")
 DOWNLOADER = """
 import os
 from pathlib import Path
-for name in ("cache/models--a--b/blobs/1", "cache/models--a--b/blobs/2", "datasets/a.arrow", "hub/model.pt"):
+names = ["cache/models--a--b/blobs/1", "cache/models--a--b/blobs/2", "datasets/c/d/0.0.0/e/a.arrow"]
+for name in (*names, "hub/model.pt", "datasets/run/model.pt", "out/models--a--b/checkpoint-5/model.pt"):
     path = Path(os.environ["HF_HOME"], name)
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text("new")
-Path(os.environ["HF_HOME"], "cache/models--a--b/link").symlink_to("blobs/2")
+Path(os.environ["HF_HOME"], "cache/models--a--b/blobs/link").symlink_to("2")
 """
 HUB_USER = """
 import sys
@@ -141,9 +142,11 @@ def test_only_new_files_in_caches_are_kept(tmp_path, monkeypatch):
     monkeypatch.setenv("HF_HOME", str(tmp_path))
     monkeypatch.delenv("HF_DATASETS_CACHE", raising=False)
     run_trial(DOWNLOADER)
-    kept = dict.fromkeys(["cache/models--a--b/blobs/2", "cache/models--a--b/link", "datasets/a.arrow"], "new")
+    kept = dict.fromkeys(
+        ["cache/models--a--b/blobs/2", "cache/models--a--b/blobs/link", "datasets/c/d/0.0.0/e/a.arrow"], "new"
+    )
     assert read_files(tmp_path) == kept | {"cache/models--a--b/blobs/1": "old"}
-    assert (tmp_path / "cache/models--a--b/link").is_symlink()
+    assert (tmp_path / "cache/models--a--b/blobs/link").is_symlink()
 
 
 @pytest.mark.needs("root")

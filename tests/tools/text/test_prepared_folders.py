@@ -76,6 +76,10 @@ def test_only_tokenized_text_is_restored(tmp_path, line, read):
             "dev-00000-of-00002 dev-00001-of-00002",
             "",
         ),
+        ("valid test16 test17", "valid", "test17"),
+        ("valid test tst13", "valid", "test"),
+        ("2016/test 2017/test train_tmp/train", "2016/test", "2017/test"),
+        ("dev/dev devtest/devtest", "dev/dev", "devtest/devtest"),
         ("dev/a dev/b test/a", "dev/a dev/b", "test/a"),
     ],
 )
@@ -125,13 +129,13 @@ def write_layout(folder, layout):
         for number, shard in enumerate(np.split(TOKENS, [1, 1003]), 1):
             (folder / f"fineweb_train_{number:06}.bin").write_bytes(encode(shard, *how))
     else:
-        dtype = "<u4" if "32" in layout else "<u2"
+        dtype = {"nanoGPT": "<u2", "32 bits": "<u4", "64 bits": "<i8"}[layout]
         (folder / "train.bin").write_bytes(encode(TOKENS, dtype))
         (folder / "val.bin").write_bytes(encode(TOKENS[7:107], dtype))
         (folder / "notes.txt").write_text("Prepared in May.")
 
 
-@pytest.mark.parametrize("layout", ["nanoGPT", "nanoGPT in 32 bits", "llm.c", "llm.c for Llama", "npy"])
+@pytest.mark.parametrize("layout", ["nanoGPT", "32 bits", "64 bits", "llm.c", "llm.c for Llama", "npy"])
 def test_token_files_give_their_tokens(tmp_path, layout):
     write_layout(tmp_path, layout)
     train, valid = find_token_files(str(tmp_path), trains_tokenizer=True).map(250, 0.05)
@@ -160,6 +164,14 @@ def test_a_bad_token_file_is_refused_before_training(tmp_path, content, told):
     (tmp_path / "train.bin").write_bytes(content)
     with pytest.raises(DataError, match=f"(?s)train.bin.*{re.escape(told)}"):
         find_token_files(str(tmp_path), trains_tokenizer=False).map(250, 0.05)
+
+
+def test_other_arrays_are_no_tokens_and_unnamed_shards_are_for_training(tmp_path):
+    for name in ("train_labels.npy", "training_args.bin", "shard_001.bin"):
+        (tmp_path / name).write_bytes(encode(TOKENS))
+    assert not find_token_files(str(tmp_path), trains_tokenizer=False)
+    (tmp_path / "val.bin").write_bytes(encode(TOKENS))
+    assert find_token_files(str(tmp_path), False) == ([tmp_path / "shard_001.bin"], [tmp_path / "val.bin"])
 
 
 def test_the_text_beside_its_tokens_is_read_for_a_new_or_an_unknown_vocabulary(tmp_path):

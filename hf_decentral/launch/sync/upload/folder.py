@@ -32,6 +32,7 @@ _START_BYTES = 256
 _BUILT_FILES = re.compile(r"_?version\.py|.+\.so")  # git ignores these, but their package imports them
 _FILE_NAME = re.compile(r"[\w.*+-]+")
 _SUFFIX = re.compile(r"\.\w+$")
+_CORPUS_SIDE = re.compile(r"\.(?!py|md)[a-z]{2}$")
 _RUN_FILES = {"trainer_state.json", "training_args.bin", "decentral.json", "random_states_0.pkl"}
 
 
@@ -95,6 +96,13 @@ class WorkingFolder:
         files = list(filter(os.path.isfile, self.stamps))
         unread = {path for path in files if named.isdisjoint(_list_steps(path)) and is_for_shell(path)}
         sources = [path for path in files if path not in unread]
+        # As train.out beside train.in, or the Macedonian train.mk beside train.en.
+        corpora = {Path(path).with_suffix("") for path in sources if _CORPUS_SIDE.search(path)}
+        unread -= {
+            path
+            for path in unread
+            if path.endswith((".out", ".mk")) and Path(path).with_suffix("") in corpora
+        }
         while sources and unread:
             words = {word for source in sources for word in _list_file_names(source)}
             names = {os.path.basename(path) for path in unread}
@@ -196,10 +204,9 @@ class WorkingFolder:
 
 
 def _list_file_names(source: str) -> set[str]:
-    """Return the words of a file's texts that may name a file. The end of ``f"{split}.out"`` is a pattern."""
+    """Return the words of a file's texts that may name a file, or be a pattern such as ``*.log``."""
     words = {word for text in list_texts(source) for word in _FILE_NAME.findall(text)}
-    patterns = {f"*{word}" for word in words if word.startswith(".")}
-    return {word for word in words | patterns if "*" not in word or _SUFFIX.search(word)}
+    return {word for word in words if "*" not in word or _SUFFIX.search(word)}
 
 
 def _list_steps(path: str) -> list[str]:
