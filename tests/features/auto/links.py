@@ -5,7 +5,7 @@ from unittest.mock import patch
 
 from transformers import TrainerCallback
 
-from hf_decentral.features.auto import formats, rule, topology
+from hf_decentral.features.auto import formats, rule, topology, watch
 from hf_decentral.features.auto.first_steps import StepTimingTrial
 from hf_decentral.features.auto.lookout import Lookout
 from hf_decentral.features.auto.methods import MethodSwitch
@@ -19,9 +19,16 @@ SHORT_TRIAL = """
 import hf_decentral.features.auto.rule as rule
 rule.BLOCK_STEPS = rule.GOSSIP_BLOCK_STEPS = rule._MAX_ROUNDS = 1
 """
-short_windows = patch.multiple(
-    rule, WINDOW_STEPS=1, _ANSWER_STEPS=1, _WINDOWS_PER_PROBE=1, _CALM_STEPS=0, _SHORTEST_HORIZON=1000
-)
+
+
+@contextmanager
+def short_windows():
+    """Let a run notice a changed link within a few steps."""
+    with (
+        patch.multiple(rule, WINDOW_STEPS=1, _ANSWER_STEPS=1, _CALM_STEPS=0, _SHORTEST_HORIZON=1000),
+        patch.object(watch, "_WINDOWS_PER_PROBE", 1),
+    ):
+        yield
 
 
 class Link:

@@ -30,7 +30,7 @@ def train(folder, changes, checkpoint=None, adapt=lambda trainer: None, **change
     """Return a Trainer that has trained while its link changed, the methods that it chose, and its output."""
     flags = runs.settings(folder, **{"method": "auto", "hosts": "1,1", **LONG_RUN} | changed)
     model = runs.model(n_embd=64)
-    with measured_link(changes[0]) as link, short_windows, redirect_stderr(io.StringIO()) as output:
+    with measured_link(changes[0]) as link, short_windows(), redirect_stderr(io.StringIO()) as output:
         callback = ChangesLink(link, changes)
         args = DecentralizedTrainingArguments(**flags)
         trainer = DecentralizedTrainer(model, args, train_dataset=runs.Rows(), callbacks=[callback])
@@ -167,7 +167,7 @@ def sum_gradients(rank, sending_steps):
     model = nn.Linear(64, 64, bias=False)
     computed, applied = torch.zeros(2, 64, 64)
     torch.manual_seed(rank)
-    with measured_link(sending_steps) as link, streaming_loops(), short_windows:
+    with measured_link(sending_steps) as link, streaming_loops(), short_windows():
         wrapper, optimizer = accelerator.prepare(model, torch.optim.Adam(model.parameters()))
         for step in range(30):
             gradient = torch.randn(64, 64)

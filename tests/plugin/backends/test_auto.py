@@ -163,7 +163,11 @@ def leave_stream(folder, library, run, has_own_disk=False):
 def return_from_stream(folder, library):
     """Return the methods of a Trainer whose link becomes fast, its weights, and those of All-Reduce."""
     options = AUTO | {"suffix": " wide", "max_steps": 30}
-    with measured_link(1000) as link, short_windows, jobs.open_trainer(folder, library, **options) as trainer:
+    with (
+        measured_link(1000) as link,
+        short_windows(),
+        jobs.open_trainer(folder, library, **options) as trainer,
+    ):
         callback = ChangesLink(link, {8: 0.001})
         callback.plugin = trainer.plugin
         trainer.add_callback(callback)
