@@ -31,9 +31,11 @@ pytest.register_assert_rewrite(
     "tests.trainer.signals",
 )
 
-# The folders whose files take minutes.
-LONGEST = tuple(
-    f"tests/{name}/" for name in ("virtual_gpu", "slurm", "twins", "plugin/backends", "plugin/deepspeed")
+# The files and folders that take minutes.
+LONGEST = (
+    "tests/sync/codecs/test_triton.py",
+    "tests/tools/bench/test_compare.py",
+    *(f"tests/{name}/" for name in ("virtual_gpu", "slurm", "twins", "plugin/backends", "plugin/deepspeed")),
 )
 
 # Property tests draw the same examples in every run, and do not fail because the machine is slow.
@@ -99,7 +101,7 @@ def order_for_lanes(items: list[pytest.Item]) -> list[pytest.Item]:
     ``--dist loadfile`` gives the next file to a lane that is free. So no module's launch is repeated.
     """
     launching = {item.path for item in items if item.get_closest_marker("processes")}
-    return sorted(items, key=lambda item: (item.path not in launching, not item.nodeid.startswith(LONGEST)))
+    return sorted(items, key=lambda item: (not item.nodeid.startswith(LONGEST), item.path not in launching))
 
 
 @pytest.hookimpl(wrapper=True)

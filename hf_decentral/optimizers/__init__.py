@@ -79,10 +79,14 @@ def describe_window(group: Mapping[str, Any]) -> str:
     return text
 
 
+def do_betas_count_windows(group: Mapping[str, Any]) -> bool:
+    """Return whether the moments of an AccumAdam's param group remember more steps than Adam's."""
+    return bool(group["horizon"] == "windows" and group["accum"] > 1)
+
+
 def describe_horizon(group: Mapping[str, Any]) -> str:
     """Return what the betas of an AccumAdam's param group count: ``"steps"``, or windows of how many."""
-    counts_steps = group["horizon"] != "windows" or group["accum"] == 1
-    return "steps" if counts_steps else f"windows of {group['accum']} steps"
+    return f"windows of {group['accum']} steps" if do_betas_count_windows(group) else "steps"
 
 
 def describe_rule(group: Mapping[str, Any]) -> str:

@@ -2,7 +2,8 @@
 
 No loader knows which epoch is the last, and a script may use the model after it in ways that nothing can
 watch, such as ``named_parameters()`` or a compiled function. So the end of each epoch is a read, which lasts
-until the next epoch or step. It needs no other worker to be there, and leaves the training as it was.
+until the next epoch or step. So is the end of a schedule, for loops without a prepared loader. A read needs
+no other worker to be there, and leaves the training as it was.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from weakref import WeakKeyDictionary
 
 import torch
 from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard
+from accelerate.scheduler import AcceleratedScheduler
 from torch import nn
 from torch._compile import _disable_dynamo
 
@@ -42,11 +44,25 @@ class Arrivals:
         """Follow a loop's epochs from now on. A Trainer needs none of that, since it ends with the mean."""
         if not self._handler.state.has_trainer:
             _patch_loaders()
+            _patch_schedulers()
             _watchers[self] = None
 
     @property
     def _step(self) -> int:
         return max((handle.step for handle in self._handler.handles), default=0)
+
+    @property
+    def is_learning_rate_zero(self) -> bool:
+        """Whether no optimizer's next step would train."""
+        groups = [group for optimizer in self._handler.optimizers for group in optimizer.param_groups]
+        return all(group.get("lr") == 0 for group in groups)
+
+    def end_schedule(self) -> None:
+        """Give the models the mean, since the script may use their parameters next."""
+        one_model = self._handler.one_model
+        if one_model is not None and one_model.can_read_alone:
+            with suppress(PeerLost):  # the script's own read raises it
+                one_model.read()
 
     def read_at_barrier(self) -> None:
         """Read on all processes, unless the loop waits in each step: no slow link allows that. Collective."""
@@ -96,9 +112,8 @@ class Arrivals:
 
         # In other cases the first pass asks: an error may have ended the loop, and must wait for nobody, or
         # epochs are so short that their means would cost more than gossip.
-        rates = [group.get("lr") for optimizer in handler.optimizers for group in optimizer.param_groups]
         is_long = steps > max(1, handler.streams.lag_steps)
-        is_last = steps > 0 and all(rate == 0 for rate in rates)
+        is_last = steps > 0 and self.is_learning_rate_zero
         if one_model.weights.has_mean or (loader.end_of_dataloader and (is_long or is_last)):
             with suppress(PeerLost):  # the script's own read raises it
                 one_model.read()
@@ -132,3 +147,19 @@ def _patch_loaders() -> None:
 
     for loader_class in (DataLoaderShard, DataLoaderDispatcher):
         loader_class.__iter__ = wrap(loader_class.__iter__)
+
+
+@cache
+def _patch_schedulers() -> None:
+    original = AcceleratedScheduler.step
+
+    @_disable_dynamo
+    @wraps(original)
+    def step(scheduler: AcceleratedScheduler, *args: Any, **kwargs: Any) -> None:
+        learning = [watcher for watcher in list(_watchers) if not watcher.is_learning_rate_zero]
+        original(scheduler, *args, **kwargs)
+        for watcher in learning:
+            if watcher.is_learning_rate_zero:
+                watcher.end_schedule()
+
+    AcceleratedScheduler.step = step

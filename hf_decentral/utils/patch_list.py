@@ -136,6 +136,7 @@ PATCHES = {
         Patch("plugin.ddp_backend", "local_sgd.LocalSGD.__enter__", _PLUGINS),
         Patch("plugin.arrivals", "data_loader.DataLoaderShard.__iter__", _PLUGINS),
         Patch("plugin.arrivals", "data_loader.DataLoaderDispatcher.__iter__", _PLUGINS),
+        Patch("plugin.arrivals", "scheduler.AcceleratedScheduler.step", _PLUGINS),
         Patch("plugin.sharded_start", "accelerator.fsdp2_prepare_model", _EQUAL),
         Patch("plugin.sharded_start", "utils.fsdp_utils.fsdp2_load_full_state_dict", _EQUAL),
         Patch("script_patches.patches", "PartialState.__init__", _SCRIPTS),

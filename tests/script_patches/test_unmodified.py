@@ -107,6 +107,14 @@ for _ in range(30):
     assert "to get the workers' mean, at " in log and "use_local_weights()" in log
 
 
+def test_a_short_run_with_the_published_horizon_gets_no_step_ratio(tmp_path):
+    script = LOOP.format(attach="", body='train("trained")').replace("SGD", "Adam")
+    flags = "--optim", "accumadam", "--horizon", "windows", "--hosts", "1,1"
+    launcher = accelerate("decentralized_aer.yaml", 2)
+    _, log = launched(tmp_path, launcher, script, *flags)
+    assert "not estimated; with horizon=windows" in log and "times the steps" not in log
+
+
 def test_the_main_process_saves_alone_and_does_not_hang(tmp_path):
     body = """
 train("saved", 2)

@@ -21,6 +21,7 @@ _MIN_TRANSFER_SECONDS = 1.0
 _MIN_SAVED_PADDING = 0.005
 _MIN_SLOWEST_FACTOR = 1.1
 _FEW_READS = 4
+_READ_LOCALLY = "If a worker's own weights will do, read them in `hf_decentral.use_local_weights()`"
 
 
 def format_early_line(summary: RunSummary, steps: Sequence[JobTimes]) -> str:
@@ -34,7 +35,10 @@ def format_early_line(summary: RunSummary, steps: Sequence[JobTimes]) -> str:
         stock_step = summary.gain.stock_seconds / (summary.job_steps - 1)
         if replace(summary.gain, seconds=seconds, stock_seconds=stock_step).speedup is not None:
             clauses.append(f"{summary.rival} would take at least {format_seconds(stock_step)} for its bytes")
-    clauses.append(advise_on_times(summary, times, len(usual_steps)))
+    if _reads_in_most_steps(summary, summary.job_steps):
+        clauses.append(f"most steps also read the workers' mean. {_READ_LOCALLY}")
+    else:
+        clauses.append(advise_on_times(summary, times, len(usual_steps)))
     return f"{PREFIX} {'; '.join(filter(None, clauses))}."
 
 
@@ -106,7 +110,7 @@ def _describe_gain(summary: RunSummary) -> str:
 
 def _describe_further_steps(summary: RunSummary) -> str:
     if summary.step_ratio == 1:
-        return ""
+        return summary.ratio_cause
     steps = describe_step_ratio(summary.step_ratio, summary.is_ratio_assumed)
     return "; ".join(filter(None, (f"expect All-Reduce's loss after {steps}", summary.ratio_cause)))
 
@@ -145,17 +149,21 @@ def _describe_model_averaging_traffic(summary: RunSummary, metrics: Mapping[str,
     return f"{format_with_unit(averaged, 'B')} to average {what}"
 
 
+def _reads_in_most_steps(summary: RunSummary, steps: int) -> bool:
+    return len(summary.reads) > max(steps / 2, _FEW_READS)
+
+
 def _describe_reads(summary: RunSummary, steps: int, step_seconds: float) -> str:
     """Return what it has cost to give evaluations and saves the workers' mean."""
     seconds = sum(summary.reads)
-    is_in_most_steps = len(summary.reads) > max(steps / 2, _FEW_READS)
+    is_in_most_steps = _reads_in_most_steps(summary, steps)
     if not is_in_most_steps and seconds < max(
         _MIN_TRANSFER_SECONDS, _MIN_AVERAGING_SHARE * steps * step_seconds
     ):
         return ""
     text = f"{format_seconds(seconds)} to get the workers' mean, at {len(summary.reads)} of the {steps} steps"
     if is_in_most_steps:
-        text += ". If a worker's own weights will do, read them in `hf_decentral.use_local_weights()`"
+        text += f". {_READ_LOCALLY}"
     return text
 
 

@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.job.config.strategy import replace_auto_topology
+from hf_decentral.optimizers import do_betas_count_windows
 from hf_decentral.optimizers.accum_adam import AccumAdam
 from hf_decentral.plugin.membership import Membership
 from hf_decentral.plugin.report.format_bits import FormatBits
@@ -27,12 +28,14 @@ class GossipMethod:
     Attributes:
         training: those facts, without the run's length.
         step_tokens_per_parameter: the tokens of a step over all workers, for each trained parameter.
+        has_known_ratio: False under AccumAdam's published rule, whose ratio is far higher in short runs.
     """
 
     topology: str
     averaging: str
     training: step_ratios.Training
     step_tokens_per_parameter: float = 0.0
+    has_known_ratio: bool = True
 
     @property
     def period(self) -> int:
@@ -42,6 +45,8 @@ class GossipMethod:
 
     def estimate_ratio(self, steps: int) -> float:
         """Return the step ratio in a run of ``steps``, which are 0 if they are unknown."""
+        if not self.has_known_ratio:
+            return 1.0
         training = self._add_length(steps)
         if self.period:
             return step_ratios.estimate_stream_ratio(training, self.period)
@@ -52,7 +57,9 @@ class GossipMethod:
         return step_ratios.is_ratio_assumed(self._add_length(steps), self.topology, self.averaging)
 
     def explain_ratio(self, steps: int) -> str:
-        """Return why a stream needs more steps in this run than in a long one; nothing if it does not."""
+        """Return why this run may need more steps than a long one; nothing if it does not."""
+        if not self.has_known_ratio:
+            return "not estimated; with horizon=windows, a short run needs far more steps than All-Reduce"
         if not self.period or self.estimate_ratio(steps) <= self.estimate_ratio(0):
             return ""
         return f"the link carries one bit of each weight in {self.period} steps, so a longer job needs fewer"
@@ -91,7 +98,10 @@ def read_gossip_method(handler: SyncHandler, settings: Settings) -> GossipMethod
     if handler.handles:  # the script may have passed objects, not names
         topology = handler.handles[0].topology.name
         averaging = handler.handles[0].plan.averaging
-    return GossipMethod(topology, averaging, training, step_ratios.ASSUMED_GPU_TOKENS * processes / elements)
+    step_tokens = step_ratios.ASSUMED_GPU_TOKENS * processes
+    groups = [group for optimizer in handler.optimizers for group in optimizer.param_groups]
+    has_known_ratio = not any("horizon" in group and do_betas_count_windows(group) for group in groups)
+    return GossipMethod(topology, averaging, training, step_tokens / elements, has_known_ratio)
 
 
 def describe_format_steps(bits: FormatBits, averaging: str, steps: int) -> str:

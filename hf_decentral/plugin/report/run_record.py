@@ -374,6 +374,8 @@ class RunRecord:
             return self._sums.compute_gain(further_seconds)
         if summary.is_ddp or self._state.script_hook:  # a hook's bytes are not counted
             return None
+        if self._gossip is not None and not self._gossip.has_known_ratio:
+            return None
         stock_seconds = self._count_least_stock_bytes(summary) * self._sums.seconds_per_byte
         seconds = self._sums.seconds + further_seconds
         return Gain(seconds, stock_seconds, True, summary.step_ratio, summary.is_ratio_assumed)

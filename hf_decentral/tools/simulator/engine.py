@@ -11,6 +11,7 @@ from time import perf_counter
 from typing import Any, TypedDict, Unpack
 
 from hf_decentral.errors import SettingsError, out_of_range_error, unknown_name_error
+from hf_decentral.job.config.strategy import ALLREDUCE
 from hf_decentral.job.planner import Cluster
 from hf_decentral.optimizers import algorithms
 from hf_decentral.optimizers.algorithms import Algorithm
@@ -68,7 +69,8 @@ def simulate(
     """Train with many workers in this process, using the code of real training, and return the result.
 
     Args:
-        problem, algorithm, topology: names or objects; some algorithms have their own topology.
+        problem, algorithm, topology: names or objects; some algorithms have their own topology. The topology
+            ``"allreduce"`` averages the gradients, for the algorithm's optimizer.
         seed: seeds the data split, the batches, and a problem or random topology given by name.
         skew: the Dirichlet alpha of a non-IID data split (0.1 is strong); None: an IID split.
         batch, record: samples per worker and step, and steps between measurements; None: the defaults.
@@ -139,7 +141,7 @@ def _run_simulation(
     run = SimulationResult(
         problem=settings.problem.name,
         algorithm=str(settings.algorithm),
-        topology=simulation.topology.name,
+        topology=ALLREDUCE if settings.topology == ALLREDUCE else simulation.topology.name,
         workers=settings.workers,
         seed=settings.seed,
         steps=steps,

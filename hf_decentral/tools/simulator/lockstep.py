@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -11,6 +12,7 @@ from torch import Tensor, nn
 
 from hf_decentral import topology as topologies
 from hf_decentral.errors import DecentralizedError, SettingsError, out_of_range_error
+from hf_decentral.job.config.strategy import ALLREDUCE
 from hf_decentral.job.planner import Cluster
 from hf_decentral.job.planner.clock import RoundTraffic, SimulatedClock
 from hf_decentral.sync.gossip import decentralize, gossip
@@ -158,8 +160,15 @@ class LockstepSimulation:
                     self._cluster.count_finished_samples(self.setup, self.done),
                     self.absent_workers,
                 )
+            if self.setup.topology == ALLREDUCE:
+                self._average_gradients()
             self._losses = losses
         return self._losses
+
+    def _average_gradients(self) -> None:
+        for p in self.params.values():
+            if p.grad is not None:
+                p.grad.copy_(p.grad.mean(0))
 
     def step(self) -> None:
         """Take one training step on all workers: local optimizer update and averaging."""
@@ -266,6 +275,11 @@ def make_decentralize_arguments(settings: SimulationSettings) -> dict[str, Any]:
     """Return the arguments of ``decentralize()`` for a run, with the topology built."""
     algorithm = settings.algorithm
     topology = settings.topology
+    if topology == ALLREDUCE:
+        _check_all_reduce(settings)
+        # The weights stay equal, so their mean after each step only adds All-Reduce's bytes and time.
+        algorithm = replace(algorithm, order="atc")
+        topology = "complete"
     if isinstance(topology, str):
         arguments = algorithm.to_decentralize_kwargs(topology)
         rounds = topologies.build(arguments["topology"], settings.workers, settings.hosts, settings.seed)
@@ -283,6 +297,18 @@ def make_decentralize_arguments(settings: SimulationSettings) -> dict[str, Any]:
             "topology.workers", topology.workers, f"{settings.workers}, as workers", advice
         )
     return {**algorithm.to_decentralize_kwargs(topology.name), "topology": topology}
+
+
+def _check_all_reduce(settings: SimulationSettings) -> None:
+    algorithm = settings.algorithm
+    is_plain = algorithm.topology == "{topology}" and algorithm.averaging == "plain" and not algorithm.delay
+    if algorithm.alone or not is_plain or settings.members is not None or settings.skip:
+        raise SettingsError(
+            f"topology='allreduce' was given with algorithm={str(algorithm)!r}",
+            "expected an algorithm that sends plain weights, such as 'dpsgd' or 'dadam', without a delay, "
+            "deaths, joins or nan='skip': All-Reduce averages all workers' gradients in each step",
+            "leave those out, or use topology='complete'",
+        )
 
 
 def _build_elastic_gossip_plan(arguments: dict[str, Any], members: Members) -> GossipPlan:

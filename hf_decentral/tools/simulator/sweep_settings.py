@@ -25,6 +25,7 @@ from hf_decentral.job.config.flag_values import (
     parse_whole_numbers,
 )
 from hf_decentral.job.config.options import option
+from hf_decentral.job.config.strategy import ALLREDUCE
 from hf_decentral.optimizers import algorithms
 from hf_decentral.tools.simulator import problems
 from hf_decentral.topology.report import is_independent_of_host_layout
@@ -58,7 +59,7 @@ class SweepSettings:
         f"Any of these, or all: {', '.join(algorithms.names())}.", "dpsgd,dadam", metavar="LIST"
     )
     topology: str = option(
-        "Names from `hf-decentral topology list`, or 'every(8, ring)'.", "ring", metavar="LIST"
+        "Names from `hf-decentral topology list`, 'every(8, ring)', or allreduce.", "ring", metavar="LIST"
     )
     workers: str = option("Numbers of workers.", "16", metavar="LIST")
     seeds: str = option(
@@ -150,7 +151,8 @@ class SweepSettings:
             self.dirichlet_alphas,
         )
         for name in self.topology_names:
-            self._check_some_worker_count_is_valid(partial(topology.build, name))
+            if name != ALLREDUCE:
+                self._check_some_worker_count_is_valid(partial(topology.build, name))
         self._check_some_worker_count_is_valid(self.build_cluster)
         if self.averaging is not None and not rule:
             from hf_decentral.sync.gossip import averaging
@@ -217,6 +219,9 @@ class SweepSettings:
     def algorithm_names(self) -> list[str]:
         """The algorithms to run, without duplicates."""
         given = parse_name_list("--algorithms", self.algorithms, algorithms.names())
+        if ALLREDUCE in given:
+            advice = "write for example --algorithms dadam --topology ring,allreduce"
+            raise out_of_range_error("--algorithms", ALLREDUCE, "allreduce under --topology", advice)
         for name in given:
             check_known_name("algorithm", name, algorithms.names())
         return given

@@ -81,3 +81,57 @@ def test_a_save_hook_sees_the_mean_and_a_loaded_run_goes_on_from_it(tmp_path: Pa
     """The optimizer was not prepared, as in scripts in which the model averages its gradients."""
     for saved, resumed in run(2, hooked, str(tmp_path / "state")):
         torch.testing.assert_close(saved, resumed, rtol=0, atol=1e-6)
+
+
+def ends_schedule(worker, is_prepared):
+    accelerate = accelerator()
+    DecentralizedPlugin(topology="ring", hosts="1,1").attach(accelerate)
+    torch.manual_seed(0)
+    model = nn.Linear(4, 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    # A prepared scheduler takes a step for each process.
+    length = 6 if is_prepared else 3
+    scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: float(step < length))
+    model, optimizer = accelerate.prepare(model, optimizer)
+    if is_prepared:
+        scheduler = accelerate.prepare(scheduler)
+    for _ in range(3):
+        accelerate.backward((model(torch.ones(2, 4)) - worker).square().mean())
+        optimizer.step()
+        scheduler.step()
+        optimizer.zero_grad()
+    saved = torch.cat([p.detach().flatten() for _, p in model.named_parameters()])
+    accelerate.wait_for_everyone()
+    return saved
+
+
+def test_the_parameters_are_the_mean_when_a_schedule_has_ended():
+    own = run(2, ends_schedule, False)
+    assert not torch.equal(*own)
+    for saved in run(2, ends_schedule, True):
+        torch.testing.assert_close(saved, torch.stack(own).mean(0))
+
+
+def reads_in_each_step(worker, does_read):
+    accelerate = accelerator()
+    plugin = DecentralizedPlugin(topology="ring", hosts="1,1")
+    plugin.attach(accelerate)
+    model = nn.Linear(100, 100, bias=False)
+    model, optimizer = accelerate.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1))
+    for _ in range(6):
+        accelerate.backward((model(torch.ones(2, 100)) - worker).square().mean())
+        optimizer.step()
+        optimizer.zero_grad()
+        if does_read:
+            model.state_dict()
+            torch.distributed.barrier()  # so that both read in one round
+    totals = plugin.handler.tally.get_totals()
+    accelerate.wait_for_everyone()
+    return totals.sent_bytes / (totals.steps - 1), totals.averaged_bytes / (totals.steps - 1)
+
+
+def test_the_bytes_of_reads_are_counted():
+    (gossiped, _), _ = run(2, reads_in_each_step, False)
+    (sent, averaged), _ = run(2, reads_in_each_step, True)
+    assert averaged >= 4 * 100 * 100
+    assert sent - averaged == pytest.approx(gossiped, rel=0.25)

@@ -75,6 +75,14 @@ def test_the_advice_of_a_streamed_run_names_its_real_cause():
     assert "advice" not in report(0.8, 0.0, stream_late_seconds=0.0)
 
 
+def test_the_early_line_names_the_cure_for_a_read_in_each_step():
+    steps = [JobTimes(computing=1.0, evaluation=1.0)] * 3
+    always = summarize(0.8, 0.0, job_steps=11, reads=[1.0] * 10)
+    assert "use_local_weights()" in format_early_line(always, steps)
+    twice = summarize(0.8, 0.0, job_steps=11, reads=[1.0] * 2)
+    assert "use_local_weights()" not in format_early_line(twice, steps)
+
+
 def test_a_short_stream_is_told_why_it_needs_more_steps():
     stream = GossipMethod("complete", "stream(25, 2)", Training())
     assert stream.estimate_ratio(11) == estimate_stream_ratio(Training(steps=11), 25)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import json
 from dataclasses import replace
 
@@ -14,6 +15,8 @@ from hf_decentral.errors import DecentralizedError, SettingsError
 from hf_decentral.job.planner import Cluster
 from hf_decentral.optimizers import algorithms
 from hf_decentral.tools.simulator import Problem, problems
+from hf_decentral.tools.simulator.lockstep import LockstepSimulation
+from hf_decentral.tools.simulator.results import SimulationSettings, make_optimizer_factory
 
 
 def small(**settings: object) -> Problem:
@@ -37,6 +40,29 @@ def test_a_run_tells_what_it_was_and_where_it_stood():
     assert run.loss == last.loss < first.loss
     assert run.consensus_distance == last.consensus_distance > 0
     assert run.sent_bytes == last.sent_bytes > 0
+
+
+@pytest.mark.parametrize("algorithm", ["dpsgd", "dadam"])
+def test_all_reduce_is_one_optimizer_on_the_mean_gradient(algorithm):
+    given = small()
+    run = simulate(given, algorithm, "allreduce", 4, steps=10, lr=0.05, batch=20)
+    assert run.topology == "allreduce" and run.consensus_distance < 1e-6
+
+    simulation = LockstepSimulation(SimulationSettings(given, algorithms.build(algorithm), "ring", 4, 20))
+    model = copy.deepcopy(given.model)
+    optimizer = make_optimizer_factory(replace(algorithms.build(algorithm), lr=0.05))(model)
+    for step in range(10):
+        samples = simulation.gradients.draw_sample_indices(step).flatten()
+        given.loss(model(given.train[0][samples]), given.train[1][samples]).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    assert run.loss == pytest.approx(given.loss(model(given.valid[0]), given.valid[1]).item(), rel=1e-4)
+    assert run.sent_bytes == simulate(given, "dpsgd", "complete", 4, steps=10).sent_bytes
+
+
+def test_all_reduce_refuses_a_rule_of_gossip():
+    with pytest.raises(SettingsError, match="use topology='complete'"):
+        simulate(small(), "choco", "allreduce", 4, steps=1)
 
 
 def test_a_run_is_plain_numbers_for_json():

@@ -30,6 +30,7 @@ from hf_decentral.sync.replicas.backward import add_backward_listener
 from hf_decentral.sync.replicas.parameters import is_dtensor
 from hf_decentral.sync.replicas.step_listeners import add_step_end_listener, add_step_listener
 from hf_decentral.sync.replicas.steps import is_inside_step, is_nested_step
+from hf_decentral.sync.transport import ProcessTransport
 from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.wrappers import unwrap_compiled_and_ddp
 
@@ -98,6 +99,13 @@ class OneModel:
         add_step_listener(self)
         add_step_end_listener(self)
         add_backward_listener(self)
+
+    @property
+    def transports(self) -> set[ProcessTransport]:
+        """The connections over which reads send the weights."""
+        if self._rounds is None:
+            return set()
+        return {self._rounds.connections.everybody, self._rounds.connections.between_workers}
 
     def follow_models(self) -> None:
         """Follow the models and parameters that the handler has now."""

@@ -17,11 +17,13 @@ from hf_decentral.sync.transport.stopwatch import Stopwatch
 
 if TYPE_CHECKING:
     from hf_decentral.sync.gossip.handle import Gossip
+    from hf_decentral.sync.gossip.reads.model import OneModel
 
 
 class _Handler(Protocol):
     config: SyncConfig
     messages: SmallMessages
+    one_model: OneModel | None
     replicas_differ: bool
     tally: StepStatistics
 
@@ -63,17 +65,22 @@ class Traffic:
         tally = self.handler.tally
         workers = self.handler.config.workers
         gossip_transports = [handle.transport for handle in self.handler.handles]
+        read_transports = set() if self.handler.one_model is None else self.handler.one_model.transports
 
         direct_bytes = 0.0
         averaging_bytes = 0.0
-        for transport in (self.handler.messages.transport_if_open, *gossip_transports):
+        for transport in (self.handler.messages.transport_if_open, *gossip_transports, *read_transports):
             if not isinstance(transport, ProcessTransport):
                 continue
             remote_peers: Iterable[int] = tally.remote_workers or ()
             if transport.workers != workers:
                 # This transport connects whole nodes, so every peer is remote.
                 remote_peers = range(transport.workers)
-            direct_bytes += sum(transport.sent_to[peer] for peer in remote_peers)
+            sent = sum(transport.sent_to[peer] for peer in remote_peers)
+            if transport in read_transports:
+                averaging_bytes += sent
+            else:
+                direct_bytes += sent
             averaging_bytes += sum(transport.averaged_to[peer] for peer in remote_peers)
 
         ring_factor = compute_ring_traffic_factor(workers) if tally.ring_successor_is_remote else 0.0
