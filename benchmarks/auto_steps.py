@@ -194,9 +194,12 @@ def measure(model: str, rate: str, options: argparse.Namespace) -> dict[str, Any
             auto.train(1)
             choice = auto.steps[-1]["choice"]
             trial = [(step["method"], round(step["seconds"], 2)) for step in auto.steps]
-            seconds = fmean(auto.train(CHECKED_STEPS))
+            checked = auto.train(CHECKED_STEPS)
+            seconds = fmean(checked)
             result = {"model": model, "link": rate, "choice": choice, "trial": trial, "step_seconds": seconds}
             result["printed_over_next"] = choice["step_seconds"] / seconds
+            # A control: no forecast can be closer than one half of these steps is to the other.
+            result["drift"] = fmean(checked[: CHECKED_STEPS // 2]) / fmean(checked[CHECKED_STEPS // 2 :])
             # The first step is slow under any method.
             result["trial_cost_steps"] = sum(own / seconds - 1 for _, own in trial[1:])
             print(result, flush=True)

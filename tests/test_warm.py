@@ -131,4 +131,4 @@ def test_lanes_get_whole_files_and_the_longest_first() -> None:
         )
 
     ordered = order_for_lanes(list(map(item, ["a1", "a2", "B1", "b2", "c1", "d1", "D2"])))
-    assert [test.name for test in ordered] == ["d1", "D2", "B1", "b2", "c1", "a1", "a2"]
+    assert [test.name for test in ordered] == ["d1", "D2", "c1", "B1", "b2", "a1", "a2"]

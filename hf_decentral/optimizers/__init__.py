@@ -80,7 +80,7 @@ def describe_window(group: Mapping[str, Any]) -> str:
 
 
 def do_betas_count_windows(group: Mapping[str, Any]) -> bool:
-    """Return whether the moments of an AccumAdam's param group remember more steps than Adam's."""
+    """Return whether an AccumAdam's param group averages its moments over more steps than Adam does."""
     return bool(group["horizon"] == "windows" and group["accum"] > 1)
 
 
