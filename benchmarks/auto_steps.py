@@ -31,7 +31,7 @@ from statistics import fmean, median
 from typing import Any
 
 import torch
-from huggingface_hub import hf_hub_download
+from huggingface_hub import constants, hf_hub_download
 
 from benchmarks import auto_steps_job
 from benchmarks.auto_gain import AUTO, PRELOADED, make_settings, run_worker
@@ -229,7 +229,8 @@ def main() -> None:
     options.output.parent.mkdir(parents=True, exist_ok=True)
 
     for model, file in product(options.models, ("config.json", "model.safetensors")):
-        hf_hub_download(auto_steps_job.MODELS[model][1], file)  # the emulated hosts reach no hub
+        hf_hub_download(auto_steps_job.MODELS[model][1], file)
+    constants.HF_HUB_OFFLINE = True  # the emulated hosts reach no hub, and would retry for a minute
 
     torch.set_num_threads(1)  # a process with threads cannot be forked
     for name in PRELOADED:
