@@ -90,6 +90,8 @@ def main() -> None:
     model = kind.from_pretrained(checkpoint, dtype=torch.float32, local_files_only=True)
     if name == "lora":
         model = get_peft_model(model, LoraConfig("CAUSAL_LM", r=64, target_modules="all-linear"))
+    if name == "vit":
+        model.dinov2.embeddings.mask_token.requires_grad_(False)  # it is unused, which DDP refuses
 
     arguments = TrainingArguments(
         str(path.with_name("out")),
