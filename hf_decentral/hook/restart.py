@@ -226,8 +226,8 @@ def run_hook() -> None:
     must_read_settings_itself = not had_marker and read_marker() is not None
     if must_read_settings_itself:
         atexit.register(_warn_if_settings_unread, list(find_setting_sources()))
-    elif not had_marker and list_method_variables() and not _is_launcher_or_tool():
-        atexit.register(_warn_if_trained_without_launcher, list_method_variables())
+    elif not had_marker and (variables := list_method_variables()) and not _is_launcher_or_tool():
+        atexit.register(_warn_if_trained_without_launcher, variables)
     hint = describe_misspelt_optim(sys.orig_argv)
     if hint:
         sys.stderr.write(hint)

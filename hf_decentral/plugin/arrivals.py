@@ -53,11 +53,10 @@ class Arrivals:
 
     @property
     def is_learning_rate_zero(self) -> bool:
-        """Whether no optimizer's next step would train."""
-        groups = [group for optimizer in self._handler.optimizers for group in optimizer.param_groups]
-        return all(group.get("lr") == 0 for group in groups)
+        """Whether the handler's schedule has run out, or has not begun."""
+        return self._handler.is_learning_rate_zero
 
-    def end_schedule(self) -> None:
+    def read_alone(self) -> None:
         """Give the models the mean, since the script may use their parameters next."""
         one_model = self._handler.one_model
         if one_model is not None and one_model.can_read_alone:
@@ -115,8 +114,7 @@ class Arrivals:
         is_long = steps > max(1, handler.streams.lag_steps)
         is_last = steps > 0 and self.is_learning_rate_zero
         if one_model.weights.has_mean or (loader.end_of_dataloader and (is_long or is_last)):
-            with suppress(PeerLost):  # the script's own read raises it
-                one_model.read()
+            self.read_alone()
 
 
 @cache
@@ -160,6 +158,6 @@ def _patch_schedulers() -> None:
         original(scheduler, *args, **kwargs)
         for watcher in learning:
             if watcher.is_learning_rate_zero:
-                watcher.end_schedule()
+                watcher.read_alone()
 
     AcceleratedScheduler.step = step

@@ -366,8 +366,7 @@ class PrepareAndSavePatches:
         handler = self._handler
         with handler.full_average_context():  # topology="auto" may choose the stream here
             is_link_slow = handler.streams.lag_steps > 0
-        rates = [group.get("lr") for optimizer in handler.optimizers for group in optimizer.param_groups]
-        if not is_link_slow or any(handler.gather(all(rate == 0 for rate in rates))):
+        if not is_link_slow or any(handler.gather(handler.is_learning_rate_zero)):
             self._average_parameters()
         elif self._arrivals is not None:
             self._arrivals.read_at_barrier()

@@ -156,6 +156,11 @@ class SyncHandler:
         self.state.trained_models.update(find_trained_models(optimizer, models))
         self.look_ahead.watch_passes()
 
+    @property
+    def is_learning_rate_zero(self) -> bool:
+        """Whether no optimizer's next step would train."""
+        return all(group.get("lr") == 0 for optimizer in self.optimizers for group in optimizer.param_groups)
+
     def quantizes_gradients_of(self, optimizer: Optimizer) -> bool:
         """Return whether this optimizer's gradients are quantized between hosts."""
         quantized_models = find_trained_models(optimizer, list(self.quantized_reducers))

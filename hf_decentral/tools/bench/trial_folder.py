@@ -26,6 +26,7 @@ from hf_decentral.tools.bench.namespaces import remove_stale_namespaces
 
 _VARIABLE = "HF_DECENTRAL_TRIAL"  # marks the trial's processes
 _DISKS = "ext4", "xfs", "btrfs", "zfs", "f2fs"  # which can hold an overlay's changes, unlike NFS
+_TRITON_HASH = 16 * "[A-Z2-7]"  # how the name of a kernel's folder begins, in base 32
 # These are known by their layout, wherever they lie.
 _CACHED_PATH = re.compile(
     r"/((models|datasets|spaces)--[^/]+/(blobs|snapshots|refs|\.no_exist)|torchinductor_[^/]+)/"
@@ -118,7 +119,7 @@ def _list_caches() -> list[str]:
         "HF_DATASETS_CACHE": (f"{hf_home}/datasets", "*/*/*/*/*.arrow", "*/*/*/*/dataset_info.json"),
         "HF_MODULES_CACHE": (f"{hf_home}/modules", "*_modules/*"),
         "TORCH_HOME": (f"{cache}/torch", "hub/*"),
-        "TRITON_CACHE_DIR": ("~/.triton/cache", "[A-Z2-7]" * 16 + "*/*"),
+        "TRITON_CACHE_DIR": ("~/.triton/cache", f"{_TRITON_HASH}*/*"),
     }
     patterns = []
     for variable, (default, *inside) in layouts.items():
@@ -154,9 +155,8 @@ def _remove_when_unused(path: Path) -> None:
     psutil.wait_procs(marked, timeout=5)  # one that is stuck in a driver never ends
     if path.exists():
         _keep_downloads(path)
-        subprocess.run(
-            ["chmod", "-R", "u+rwX", path], capture_output=True
-        )  # an overlay locks its work folder
+        # An overlay locks its work folder.
+        subprocess.run(["chmod", "-R", "u+rwX", path], capture_output=True)
         shutil.rmtree(path, ignore_errors=True)
     if os.geteuid() == 0:
         remove_stale_namespaces()

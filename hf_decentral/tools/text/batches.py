@@ -183,9 +183,8 @@ class StridedBatches(PackedSequenceBatches):
         count = self._count_starts() // unit
         generator = np.random.default_rng((self.seed, self.epoch))
         first = int(generator.integers(count))
-        stride = max(
-            1, int(count * generator.uniform(0.37, 0.39))
-        )  # near the golden section, which spreads best
+        share = generator.uniform(0.37, 0.39)  # near the golden section, which spreads best
+        stride = max(1, int(count * share))
         while math.gcd(stride, count) != 1:
             stride += 1
         return range(unit * first, unit * (first + stride * self._contexts), unit * stride)
