@@ -34,7 +34,8 @@ class ZeroTrainerPatches:
     def install(self, loader: CheckpointLoader) -> None:
         """Wrap the methods that save and load weights; ``loader`` takes the place of DeepSpeed's loading."""
         self._loader = loader
-        install_wrappers(self._trainer, self._prepare_for_training, self._load_best_model, self._save_model)
+        install_wrappers(self._trainer, self._prepare_for_training, self._training_step)
+        install_wrappers(self._trainer, self._load_best_model, self._save_model)
 
     @wraps_method(_LAYER, "_prepare_for_training")
     def _prepare_for_training(self, original: Method, *args: Any, **kwargs: Any) -> Any:
@@ -48,6 +49,13 @@ class ZeroTrainerPatches:
         is_unread = all(type(x).__module__.startswith(_LIBRARIES) for x in (self._trainer, *callbacks))
         handler.look_ahead.keeps_offsets_between_steps = all(handler.gather(is_unread))
         return prepared
+
+    @wraps_method(_LAYER, "training_step")
+    def _training_step(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+        """Let a step that gathers the parameters to generate rollouts have this node's."""
+        for optimizer in self._trainer.plugin.handler.optimizers:
+            optimizer.is_in_step = True
+        return original(*args, **kwargs)
 
     @wraps_method(_LAYER, "_load_best_model")
     def _load_best_model(self, original: Method) -> None:

@@ -221,8 +221,11 @@ PATCHES = {
     ],
     "deepspeed": [
         # script_patches also wraps the first two.
+        Patch("plugin.deepspeed", "initialize zero.Init.__init__", _NODE_GROUP),
         Patch(
-            "plugin.deepspeed", "initialize zero.Init.__init__ zero.GatheredParameters.__exit__", _NODE_GROUP
+            "plugin.deepspeed",
+            "zero.GatheredParameters.__enter__ zero.GatheredParameters.__exit__",
+            _NODE_GROUP,
         ),
         # These on instances. Stage 3 has a step of its own.
         Patch(

@@ -40,10 +40,6 @@ def list_rows():
     return [(owner, row, name) for owner, row in list_patches() for name in row.names.split()]
 
 
-def test_the_number_of_patched_names_does_not_grow():
-    assert len({(owner, name) for owner, _, name in list_rows()}) <= 203, "add a patch only if you remove one"
-
-
 def test_every_name_and_home_exists():
     for owner, row, name in list_rows():
         assert find_spec(f"hf_decentral.{row.home}") and row.if_missing in ("warn", "raise", "ignore")

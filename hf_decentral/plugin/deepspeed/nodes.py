@@ -25,7 +25,9 @@ from hf_decentral.job.config.settings import Settings
 from hf_decentral.plugin.backend import BETWEEN, INSIDE, check_node_sizes, must_shard_inside_nodes
 from hf_decentral.plugin.deepspeed import config as configs
 from hf_decentral.plugin.deepspeed.config import make_zero_refusal
+from hf_decentral.plugin.deepspeed.optimizer import ZeroOptimizer
 from hf_decentral.plugin.sync_config import build_sync_config
+from hf_decentral.sync.gossip.registry import list_gossip_handles
 from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
 from hf_decentral.sync.replicas.handshake import check_same_on_all_workers
 from hf_decentral.sync.replicas.initial_weights import get_named_tensors, synchronize_over_group
@@ -127,6 +129,7 @@ def _patch_deepspeed() -> None:
             f"the nodes expect. For a tested version, run: pip install 'deepspeed{_VERSIONS}'"
         )
     _wrap_while_active(deepspeed.zero.Init, "__init__", _partition_inside_node)
+    _wrap_while_active(deepspeed.zero.GatheredParameters, "__enter__", _gather_mean)
     _wrap_while_active(deepspeed.zero.GatheredParameters, "__exit__", _send_edits_to_nodes)
     _wrap_while_active(deepspeed, "initialize", _initialize_inside_node, _initialize_stock)
     # On CPUs, DeepSpeed would compile an operation that only its inference uses.
@@ -162,6 +165,16 @@ def _compute_checksums(params: list[Any]) -> list[int]:
     return [compute_tensor_checksum(p.ds_tensor) for p in params]
 
 
+def _gather_mean(groups: NodeGroups, original: Method, context: Any) -> None:
+    """Enter ``GatheredParameters``. Between two steps, that reads the mean of the nodes. Collective."""
+    if context.enabled and any(hasattr(p, LOCAL_RANGE) for p in context.params):
+        for handle in list_gossip_handles():
+            optimizer = handle.optimizer
+            if handle.one_model and isinstance(optimizer, ZeroOptimizer) and not optimizer.is_in_step:
+                handle.one_model.read()
+    original(context)
+
+
 def _send_edits_to_nodes(groups: NodeGroups, original: Method, context: Any, *error: Any) -> None:
     """Exit ``GatheredParameters``, and send the weights edited inside it to the other nodes.
 
@@ -183,7 +196,6 @@ def _send_first_nodes_values(groups: NodeGroups, params: list[Any], before: list
     size = groups.inside.size()
     gathered = messages.gather(list(zip(before, _compute_checksums(params), strict=True)))
     sent = {}
-    was_read = False
     for p, *by_rank in zip(params, *gathered, strict=True):
         old, new = zip(*by_rank, strict=True)
         if new[size:] == new[:-size]:  # each rank has what the same one of the node before has
@@ -192,15 +204,8 @@ def _send_first_nodes_values(groups: NodeGroups, params: list[Any], before: list
         # A node of one process edits its stored values in place, before the first checksum.
         if old[:size] != new[:size] or not is_trained or size == 1:
             sent[f"parameter {p.ds_id}"] = p.ds_tensor
-        else:
-            was_read = True
     if sent:
         synchronize_over_group(sent, groups.between, nn.Module())
-    elif was_read:
-        warn_once(
-            "The script has gathered one node's weights, and not the mean of all nodes. Call "
-            "trainer.save_model() or accelerator.get_state_dict(model) on all processes instead."
-        )
 
 
 def _initialize_inside_node(groups: NodeGroups, original: Method, *args: Any, **kwargs: Any) -> Any:

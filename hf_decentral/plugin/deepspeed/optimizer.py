@@ -10,7 +10,7 @@ from typing import Any, cast
 
 import torch
 import torch.distributed as dist
-from torch import Tensor
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from hf_decentral.job.checkpoint.convert.zero_format import COUNTERS, LOSS_SCALE
@@ -40,6 +40,8 @@ class ZeroOptimizer(Optimizer):
         local_slices: this process's rows of the master weights.
         before_step: runs when the node's gradients are complete, before any step hook.
         average_gradients: runs next, under gradient compression.
+        is_in_step: whether a training pass has begun since the last update. A loss may then gather
+            parameters, and needs this node's.
     """
 
     def __init__(self, engine: Any, partition: Partition, slices: MasterSlices) -> None:
@@ -60,6 +62,14 @@ class ZeroOptimizer(Optimizer):
         self._zero.step = self._step_with_hooks
         self._clipping_correction: Tensor | None = None  # of this step
         self.flat_optimizer.register_step_pre_hook(self._clip_by_shared_norm)
+        self.is_in_step = False
+        if engine.zero_optimization_partition_weights():
+            for module in engine.module.modules():  # a fused loss calls the backbone, and not the engine
+                module.register_forward_pre_hook(self._note_pass)
+
+    def _note_pass(self, module: nn.Module, _: Any) -> None:
+        if module.training and torch.is_grad_enabled():
+            self.is_in_step = True
 
     def _list_buffers(self, group: int) -> list[FlatBuffer]:
         return [buffer for buffer in self._buffers if buffer.group == group]
@@ -84,6 +94,7 @@ class ZeroOptimizer(Optimizer):
             if self.average_gradients:
                 self.average_gradients()
             self.step()
+        self.is_in_step = False
         if find_gossip_handle(self) is not None:
             self._slices.record_masters()
 

@@ -17,7 +17,12 @@ from torch.utils.data import DataLoader
 from transformers import AutoModelForCausalLM, LlamaConfig, PrinterCallback, set_seed
 from transformers.integrations.deepspeed import unset_hf_deepspeed_config
 
-from hf_decentral import DecentralizedPlugin, DecentralizedTrainer, DecentralizedTrainingArguments
+from hf_decentral import (
+    DecentralizedPlugin,
+    DecentralizedTrainer,
+    DecentralizedTrainingArguments,
+    use_local_weights,
+)
 from hf_decentral.utils.log import warn_once
 from tests.processes import run_cases
 
@@ -162,8 +167,13 @@ def make_trainer(folder, stage, has_lora=False, suffix="", callbacks=None, **opt
     return trainer
 
 
+def read_own_weights(model):
+    with use_local_weights():
+        return read_weights(model)
+
+
 def read_weights(model):
-    """Return the weights that this process computes with, gathered as scripts do it."""
+    """Return the weights, gathered as scripts do it."""
     weights = {}
     for name, p in model.named_parameters():
         if hasattr(p, "ds_id"):

@@ -12,7 +12,7 @@ from accelerate import Accelerator
 from safetensors.torch import load_file
 from transformers import TrainerCallback
 
-from hf_decentral import DecentralizedTrainer, use_local_weights
+from hf_decentral import DecentralizedTrainer
 from hf_decentral.errors import CheckpointError, LaunchError
 from hf_decentral.job.checkpoint.convert.export import export_checkpoint
 from hf_decentral.utils.method_wrappers import DECLARATIONS, TrainerLayer
@@ -109,31 +109,47 @@ def overflow_on_one_node(folder, **options):
 
 
 def save_by_hand(folder, stage):
-    """Save between two steps in the ways that scripts do; return the weights and the warnings."""
+    """Save between two steps in the ways that scripts do; return this node's weights and the saved ones."""
     import deepspeed
     from deepspeed.utils.zero_to_fp32 import get_fp32_state_dict_from_zero_checkpoint
 
     plugin, engine, optimizer, loader = runs.prepare_loop(stage)
     accelerator, batch = plugin.accelerator, next(iter(loader))
     runs.take_step(accelerator, engine, optimizer, batch)
-    own = read_weights(engine.module)
+    own = runs.read_own_weights(engine.module)
     if stage == 3:  # as TRL updates a reference model: the other gathered weights must stay each node's
         with deepspeed.zero.GatheredParameters(engine.parameters(), modifier_rank=0):
             if dist.get_rank() == 0:
                 engine.module.model.norm.weight.data.fill_(2.0)
         own["model.norm.weight"].fill_(2.0)
-    with runs.record_warnings() as read_warnings:
-        engine.save_16bit_model(folder / "16 bits")
+    engine.save_16bit_model(folder / "16 bits")
     gathered = accelerator.get_state_dict(engine)
     engine.save_checkpoint(folder, client_state={"epoch": 7})
-    with use_local_weights():  # a read leaves the mean in the model until the next step
-        assert_close(read_weights(engine.module), own)
+    assert_close(runs.read_own_weights(engine.module), own)
     runs.take_step(accelerator, engine, optimizer, batch)
     assert engine.load_checkpoint(folder)[1]["epoch"] == 7
     saved = [read_weights(engine.module), gathered, get_fp32_state_dict_from_zero_checkpoint(folder)]
     saved.append(torch.load(folder / "16 bits" / "pytorch_model.bin"))
     runs.take_step(accelerator, engine, optimizer, batch)
-    return own, saved, read_warnings()
+    return own, saved
+
+
+def gather_during_training(folder):
+    """Return a node's weights, what it gathers between and inside steps, and its weights two steps later."""
+    results = []
+    for gathers in (True, False):
+        plugin, engine, optimizer, loader = runs.prepare_loop(3)
+        batch = next(iter(loader))
+        runs.take_step(plugin.accelerator, engine, optimizer, batch)
+        seen = {"own": runs.read_own_weights(engine.module)}
+        if gathers:
+            seen["between"] = read_weights(engine.module)
+        loss = engine(**batch).loss
+        if gathers:
+            seen["inside"] = read_weights(engine.module.model.norm)["weight"]
+        plugin.accelerator.backward(loss)
+        results.append(seen | {"later": runs.read_own_weights(engine.module)})
+    return results
 
 
 def raise_inside_the_mean(folder, stage, **settings):

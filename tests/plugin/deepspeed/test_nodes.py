@@ -38,6 +38,7 @@ def pairs(request, root):
         "overflow": (scenarios.overflow_on_one_node, {"stage": 2}),
         "by hand 2": (scenarios.save_by_hand, {"stage": 2}),
         "by hand 3": (scenarios.save_by_hand, {"stage": 3}),
+        "gather": (scenarios.gather_during_training, {}),
         "edit": (scenarios.edit_after_training, {"stage": 3}),
         "masters 2": (scenarios.edit_master_weights_and_save, {"stage": 2, **STREAM}),
         "masters 3": (scenarios.edit_master_weights_and_save, {"stage": 3}),
@@ -128,11 +129,19 @@ def test_an_overflow_on_one_node_delays_no_schedule(pairs):
 
 @pytest.mark.parametrize("stage", [2, 3])
 def test_saving_by_hand_gives_the_whole_mean(pairs, stage):
-    (first, saved, warnings), _, (second, saved_by_second, _), _ = pairs[f"by hand {stage}"]
+    (first, saved), _, (second, saved_by_second), _ = pairs[f"by hand {stage}"]
     mean = {name: (first[name] + second[name]) / 2 for name in first}
     for weights in saved + saved_by_second:
         assert_close({name: weights[name] for name in mean}, mean, 1e-7)
-    assert "one node's weights" not in warnings
+
+
+def test_gathered_parameters_are_the_mean_between_steps_and_leave_the_training_alone(pairs):
+    first, _, second, _ = (seen["own"] for seen, _ in pairs["gather"])
+    assert not torch.equal(first["model.norm.weight"], second["model.norm.weight"])
+    for seen, undisturbed in pairs["gather"]:
+        assert_close(seen["between"], {name: (first[name] + second[name]) / 2 for name in first}, 1e-7)
+        assert_close(seen["inside"], seen["own"]["model.norm.weight"], 0)
+        assert_close(seen["later"], undisturbed["later"], 0)
 
 
 def test_a_partitioned_teacher_is_averaged(pairs):
