@@ -39,7 +39,7 @@ _CHECKSUM_PATHS = re.compile(r"(^|/)refs/|(sha\d*|md5|hash|sums?|commit|rev(isio
 _SENTENCES = re.compile(rb"([A-Z][a-z']*(,?\s+[A-Za-z][a-z']*){2,}[.!?]\s*)+")
 # These match a name's words, joined by "_". What follows a secret's noun may make it a mere reference.
 _PASSWORD_NAME = re.compile(
-    r"(.*pass(word|wd|phrase)|(.*_)?(api|access|secret|private|wandb)_?keys?"
+    r"(.*pass(word|wd|phrase)s?|(.*_)?(api|access|secret|private|wandb)_?keys?"
     r"|(.*_)?(hf|hub|huggingface|wandb|git[a-z]*|api|access|auth|bot)_?token)(_.*)?|(.*_)?secret"
 )
 _REFERENCE = re.compile(

@@ -49,6 +49,8 @@ def _iterate_data(document: Any) -> Iterator[NamedValue]:
         name, value = pending.pop()
         if isinstance(value, str):
             yield from dict.fromkeys([("", value), (name, value)])
+        elif type(value) is int and _is_password_name(name):
+            yield name, str(value)
         elif isinstance(value, dict | list) and id(value) not in seen:
             seen.add(id(value))
             if isinstance(value, list):
@@ -56,6 +58,8 @@ def _iterate_data(document: Any) -> Iterator[NamedValue]:
                 pending += [(flag, item) for flag, item in pairwise(value) if _is_flag(flag)]
             else:
                 pending += [(str(key), item) for key, item in value.items()]
+                if name.lower().endswith("s"):  # such as api_keys, with one for each service
+                    pending += [(name, item) for item in value.values() if isinstance(item, str)]
                 # As Kubernetes lists variables, and as wandb and Hydra wrap a setting.
                 own_name = value["name"] if isinstance(value.get("name"), str) else name
                 pending += [(own_name, value[key]) for key in ("value", "default") if key in value]
@@ -71,7 +75,10 @@ def _iterate_python(tree: ast.AST) -> Iterator[NamedValue]:
         for name, value in _list_bindings(node):
             if isinstance(value, ast.Tuple) and len(value.elts) == 2 and LOGIN.fullmatch(name):
                 yield from (("password", text) for text in _list_texts(value.elts[1]))
-            yield from ((name, text) for text in _list_texts(value))
+            if isinstance(value, ast.Constant) and type(value.value) is int and _is_password_name(name):
+                yield name, str(value.value)
+            items = value.values if isinstance(value, ast.Dict) and name.lower().endswith("s") else [value]
+            yield from ((name, text) for item in items for text in _list_texts(item))
 
 
 def _list_bindings(node: ast.AST) -> list[tuple[str, ast.expr | None]]:
@@ -131,6 +138,10 @@ def _get_name(node: ast.expr | None) -> str:
         case ast.Subscript(slice=key):
             return _get_name(key)
     return ""
+
+
+def _is_password_name(name: str) -> bool:
+    return name.lower().endswith(("password", "passwd"))  # the only secrets that people write as numbers
 
 
 def _is_flag(word: object) -> bool:

@@ -44,6 +44,9 @@ PYTHON_WITH_PASSWORD = [
         for value in ("MyPassword!", "Summer20000!", "ADMIN_2024", "123456", "$tr0ngPass9")
     ),
     'API_KEYS = ["KQWZPXMLTRBHHAUE"]',
+    'API_KEYS = {"openai": "swordfish12"}',
+    'passwords = {"alice": "swordfish"}',
+    "DB_PASSWORD = 84629175",
     'password = "swordfish".encode()',
     'password = SecretStr("swordfish")',
     'SMTP_PASSWORD = "abcd efgh ijkl mnop"',
@@ -69,6 +72,7 @@ YAML_WITH_PASSWORD = [
     "environment:\n- DB_PASSWORD=swordfish",
     "a: !custom 1\n---\ndb: {password: swordfish}",
     "password:\n  swordfish",
+    "api_keys:\n  openai: swordfish12",
     "{{ template }}: [\npassword: swordfish",
 ]
 PYTHON_WITHOUT_PASSWORD = [
@@ -77,6 +81,7 @@ PYTHON_WITHOUT_PASSWORD = [
     'api_key = os.getenv("openai")',
     'token = secrets.get("huggingface")',
     'PASSWORD = "password"',
+    'API_KEYS = {"openai": "OPENAI_API_KEY"}; special_tokens = {"pad": "<pad>"}; min_password = 12',
     'forward_pass = "fused"\npad_token = "<|reserved_special_token_250|>"',
     'key = "model.layers.0.self_attn.q_proj.weight"',
     'parser.add_argument("--password", "-p", help="--password must be given")',
