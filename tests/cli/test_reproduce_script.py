@@ -3,10 +3,12 @@
 import json
 import shlex
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 from hf_decentral.errors import CheckpointError, SettingsError
+from hf_decentral.optimizers import algorithms
 from hf_decentral.tools.experiments.catalog import TASKS
 from hf_decentral.tools.experiments.joining import join_seeds
 from hf_decentral.tools.experiments.reproduce_settings import ReproduceSettings
@@ -136,3 +138,41 @@ def test_an_edited_copy_trains_and_only_its_own_runs_are_reused():
     for name in ("summary.json", "metrics.jsonl"):  # the same run, but without a record of a script
         (other / name).write_bytes(Path("out/ring", name).read_bytes())
     assert len(join_seeds([("mine", [Path("out/ring")]), ("stock", [other])])) == 2
+
+
+CUSTOM_METHODS = """
+from hf_decentral.optimizers.algorithms import TABLE, Algorithm
+
+TABLE["my_timid"] = Algorithm("SGD with a weak pull", "a test", topology="lazy({topology})")
+
+
+class MySgd(torch.optim.SGD):
+    pass
+
+
+def build_optimizer(settings, plugin, model):
+    return MySgd(model.parameters(), lr=settings.lr)
+
+
+if __name__"""
+
+
+def test_a_variant_may_be_an_algorithm_of_the_script():
+    write_copy(GPT2.replace("if __name__", CUSTOM_METHODS))
+    with patch.dict(algorithms.TABLE):
+        [words] = commands(f"gpt2 {FLAG} --variants my_timid")
+        assert "--algorithm=my_timid" in words
+        with pytest.raises(SettingsError, match="my_timid"):
+            reproduce(f"gpt2 {FLAG} --variants my_timidd --dry-run")
+
+
+@pytest.mark.exhaustive
+@pytest.mark.processes
+def test_the_report_names_the_optimizer_and_topology_that_the_script_has_built():
+    edited = GPT2.replace("if __name__", CUSTOM_METHODS)
+    write_copy(
+        edited.replace("choose_plugin_settings())", "choose_plugin_settings() | {'topology': 'star'})")
+    )
+    reproduce(f"gpt2 --variants ring --workers 2 --steps 2 --output-dir out {FLAG} -- {shlex.join(SMALL)}")
+    [method] = json.loads(Path("out/report.json").read_text())["methods"]
+    assert method["label"] == "MySgd on star"

@@ -112,9 +112,9 @@ def get_folder_name(variant: str) -> str:
 
 
 def get_optimizer_family(optim: str) -> str:
-    """Return an optimizer's base name, such as ``adam`` for adam, dadamw and adamw_torch."""
-    family = optim.partition("_")[0].removesuffix("w")
-    return "adam" if family == "dadam" else family
+    """Return an optimizer's base name, such as ``adam`` for dadamw, adamw_torch and the class AdamW."""
+    family = optim.lower().partition("_")[0].removesuffix("w")
+    return {"dadam": "adam", "dsgd": "sgd", "dmuon": "muon", "muonadam": "muon"}.get(family, family)
 
 
 @dataclass(frozen=True)

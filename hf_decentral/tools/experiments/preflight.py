@@ -37,7 +37,7 @@ class RunCheck(NamedTuple):
     only_downloads: bool = False
 
 
-def _import_script(path: Path) -> ModuleType:
+def import_script(path: Path) -> ModuleType:
     """Run a script's definitions. It is not imported by name, since a user's copy may have any name."""
     folder = str(path.resolve().parent)
     if folder not in sys.path:
@@ -113,7 +113,7 @@ def find_flag_problem(path: Path, runs: Sequence[RunCheck]) -> str | None:
     command_line = sys.argv
     sys.argv = [str(path)]  # so that the script's .args file is read
     try:
-        script = _import_script(path)
+        script = import_script(path)
         for run in runs:
             problem = ""
             with redirect_stderr(io.StringIO()) as output:
@@ -135,7 +135,7 @@ def find_flag_problem(path: Path, runs: Sequence[RunCheck]) -> str | None:
 def main(path: Path, runs: Sequence[RunCheck]) -> None:
     """Check every run, and only then prepare data, which may take hours."""
     sys.argv = [str(path)]
-    script = _import_script(path)
+    script = import_script(path)
     preparations = []
     try:
         for run in runs:

@@ -22,7 +22,7 @@ from hf_decentral.tools.experiments.compare import add_time_to_baseline_loss, de
 from hf_decentral.tools.experiments.results import MethodRuns, read_run
 from hf_decentral.tools.experiments.run_folder import RunFolder, check_loss, mark_unfinished
 from hf_decentral.tools.experiments.run_length import TrainingDuration
-from hf_decentral.tools.experiments.script_process import describe_averaging
+from hf_decentral.tools.experiments.script_process import describe_averaging, describe_optimizer
 
 logger = logging.getLogger(__name__)
 
@@ -219,7 +219,7 @@ class PretrainingLog:
             identity=identity,
             topology=plugin.topology,
             averaging=describe_averaging(plugin, self._settings.powersgd_rank),
-            optim=self._settings.optim,
+            optim=describe_optimizer(plugin, self._settings.optim),
             workers=plugin.workers * self._count_live_hosts(),
             device=plugin.handler.state.devices,
             steps=self.run.step,

@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from dataclasses import MISSING, dataclass, fields
 from pathlib import Path
 from typing import Any
@@ -21,6 +22,8 @@ from hf_decentral.job.config.options import option
 from hf_decentral.job.config.settings import import_algorithms_module
 from hf_decentral.tools.experiments import catalog
 from hf_decentral.tools.experiments.experiment import Experiment, choose_size_preset, parse_flags
+from hf_decentral.tools.experiments.preflight import import_script
+from hf_decentral.tools.experiments.user_script import check_script_file
 
 _EVALUATIONS = 10  # a run with --steps validates this many times, which is enough to draw a loss curve
 VARIANTS_HELP = (
@@ -90,8 +93,7 @@ class ReproduceSettings:
         size = choose_size_preset(self.task, size_name, output_dir, self.recipe)
         defaults = [name for name in size.variants if hosts == 1 or name != catalog.ALONE]
         variants = parse_name_list("--variants", self.variants or "all", defaults)
-        for name in variants:
-            _check_variant_name(name, workers)
+        self._check_variants(variants, workers)
         return Experiment(
             self.task,
             size_name,
@@ -107,6 +109,18 @@ class ReproduceSettings:
             seconds=self.seconds,
             script=self.script,
         )
+
+    def _check_variants(self, names: Sequence[str], workers: int) -> None:
+        for name in names:
+            try:
+                _check_variant_name(name, workers)
+            except SettingsError:
+                if self.script is None:
+                    raise
+                # The script may add algorithms, topologies and averaging methods to their tables.
+                check_script_file(self.script, catalog.TASKS[self.task].script)
+                import_script(self.script)
+                _check_variant_name(name, workers)
 
     def list_arguments(self) -> list[str]:
         """Return the task and the flags that give these settings on a command line."""

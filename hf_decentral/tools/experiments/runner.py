@@ -13,7 +13,7 @@ from pathlib import Path
 from rich.console import Console
 
 from hf_decentral.errors import DivergenceError, LaunchError, unknown_name_error
-from hf_decentral.job.config.strategy import AUTO, COMPRESSION
+from hf_decentral.job.config.strategy import ALLREDUCE, AUTO, COMPRESSION
 from hf_decentral.tools.bench.launch import exit_on_signals
 from hf_decentral.tools.experiments import catalog, launchers, link_limit, report
 from hf_decentral.tools.experiments.conditions import Conditions
@@ -22,7 +22,7 @@ from hf_decentral.tools.experiments.launchers import LocalLauncher
 from hf_decentral.tools.experiments.locks import lock_folder
 from hf_decentral.tools.experiments.preflight import RunCheck, find_flag_problem
 from hf_decentral.tools.experiments.progress import ExperimentProgress
-from hf_decentral.tools.experiments.results import MethodRuns, get_plain_name, read_run
+from hf_decentral.tools.experiments.results import FinishedRun, MethodRuns, get_plain_name, read_run
 from hf_decentral.tools.experiments.resume import LOG, RunFolderState
 from hf_decentral.tools.experiments.revisions import REVISIONS, pin_datasets
 from hf_decentral.tools.experiments.slurm import SBATCH_FILE, SlurmTrainer, Submission, go_offline_without_hub
@@ -449,14 +449,19 @@ class ExperimentRunner:
 
     def _get_progress_title(self, job: TrainingJob) -> str:
         """Return the run's name in the brief table, or else its folder's name."""
-        if not self.brief:
+        if not self.brief or self.experiment.script is not None:  # which may build any method
             return job.folder.name
         optim = str(job.flags.get("optim", "accumadamw"))
-        return get_plain_name(self._get_variant_label(job.variant, optim))
+        return get_plain_name(_format_label(self.experiment.choose_variant(job.variant), optim))
 
-    def _get_variant_label(self, name: str, optim: str) -> str:
+    def _label_finished_run(self, name: str, run: FinishedRun) -> str:
+        """Return a variant's label, or that of the topology and averaging which a script has set instead."""
         variant = self.experiment.choose_variant(name)
-        return variant.label.replace("{optim}", _OPTIMIZER_TITLES.get(optim, optim))
+        if self.experiment.script is not None and variant.topology not in (None, AUTO):
+            has_other_averaging = variant.topology != ALLREDUCE and run.get("averaging") != variant.averaging
+            if run.get("topology") != variant.topology or has_other_averaging:
+                variant = catalog.get_variant(run.topology_and_averaging)
+        return _format_label(variant, run.get("optim"))
 
     @property
     def _cluster_description(self) -> str:
@@ -527,8 +532,7 @@ class ExperimentRunner:
         groups = []
         for name in variants:
             folders = [job.folder for job in jobs if job.variant == name]
-            label = self._get_variant_label(name, read_run(folders[0]).get("optim"))
-            groups.append((label, folders))
+            groups.append((self._label_finished_run(name, read_run(folders[0])), folders))
         report.write_experiment_index(output, groups, conditions, self.with_paper)
 
         comparison = report.load_comparison([output])
@@ -545,6 +549,10 @@ class ExperimentRunner:
         lines = [*explain_tiny_result(self.experiment, comparison.methods), *describe_trial(self.experiment)]
         if lines:
             self._print("\n".join(("", *lines)))
+
+
+def _format_label(variant: catalog.TrainingVariant, optim: str) -> str:
+    return variant.label.replace("{optim}", _OPTIMIZER_TITLES.get(optim, optim))
 
 
 def _has_ended(run: RunFolderState) -> bool:

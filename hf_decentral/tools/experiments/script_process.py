@@ -16,6 +16,7 @@ from hf_decentral.sync.replicas.torch_hooks import TorchHook
 from hf_decentral.tools.bench import variants
 from hf_decentral.tools.bench.allocator import keep_freed_memory
 from hf_decentral.tools.bench.cores import pin_to_one_core
+from hf_decentral.tools.experiments.catalog import get_optimizer_family
 
 
 def show_package_messages() -> None:
@@ -85,3 +86,11 @@ def use_powersgd(plugin: DecentralizedPlugin, rank: int) -> None:
 def describe_averaging(plugin: DecentralizedPlugin, powersgd_rank: int | None) -> str:
     """Return the ``averaging`` of summary.json."""
     return f"powersgd({powersgd_rank})" if powersgd_rank else plugin.averaging
+
+
+def describe_optimizer(plugin: DecentralizedPlugin, flag: str) -> str:
+    """Return the ``optim`` of summary.json: the flag's value, unless an edited script has built another."""
+    built = [kind.__name__ for kind in plugin.handler.state.optimizer_types]
+    if all(get_optimizer_family(name) == get_optimizer_family(flag) for name in built):
+        return flag
+    return " and ".join(built)

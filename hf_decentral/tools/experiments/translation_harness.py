@@ -149,7 +149,7 @@ class TranslationHarness:
             "task": "translation",
             "topology": plugin.topology,
             "averaging": script_process.describe_averaging(plugin, args.powersgd_rank),
-            "optim": str(getattr(args.optim, "value", args.optim)),
+            "optim": script_process.describe_optimizer(plugin, str(getattr(args.optim, "value", args.optim))),
             "workers": plugin.workers,
             "device": plugin.handler.state.devices,
             "steps": steps,
