@@ -114,21 +114,21 @@ OLD_KERNELS := 'kernels<0.13'
 oldest: $(VENV313)/ready
 oldest: BASE = $(VENV313)/bin
 oldest: WANTED = $(subst >=,==,$(RANGES)) $(OLD_KERNELS)
-# A new TRL fails tests/trainer/trl/test_trainers.py until trainer/trl/table.py has been checked against it.
+# A new TRL fails tests/features/trl/test_trainers.py until features/trl/table.py has been checked against it.
 newest: WANTED = $(RANGES) trl
 # The oldest DeepSpeed cannot be imported with the newest torch or Python.
 oldest-deepspeed: oldest
 oldest-deepspeed: BASE = build/oldest/bin
 oldest-deepspeed: WANTED = $(subst >=,==,$(shell grep -oE '"deepspeed>=[^"]+"' pyproject.toml))
-oldest-deepspeed: private TESTS = tests/plugin/deepspeed
+oldest-deepspeed: private TESTS = tests/features/sharded/deepspeed
 transformers4: WANTED = 'transformers==4.57.*' 'datasets<5' $(OLD_KERNELS)
 transformers4: TESTS = tests/script_patches/check_transformers_4.py
 libraries: WANTED = transformers accelerate peft trl sentence-transformers scipy deepspeed
 # Not side by side: the tests of a file share their launches.
 libraries oldest-deepspeed: private LANES = 0
 libraries: TESTS = tests/clients/compare_trainers.py tests/clients/compare_tasks.py tests/clients/compare_habits.py \
-	tests/trainer/data/compare_sentence_transformers.py tests/plugin/deepspeed/compare_features.py tests/plugin/fsdp/compare_jobs.py \
-	tests/job/balance/compare_heads.py
+	tests/trainer/data/compare_sentence_transformers.py tests/features/sharded/deepspeed/compare_features.py tests/features/sharded/fsdp/compare_jobs.py \
+	tests/features/balance/compare_heads.py
 
 versions:
 	$(MAKE) --no-print-directory --keep-going oldest newest oldest-deepspeed transformers4

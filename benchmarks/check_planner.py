@@ -29,7 +29,7 @@ from hf_decentral.job.config.strategy import ALLREDUCE
 from hf_decentral.job.planner import measured
 from hf_decentral.job.planner.planning import choose_prediction
 from hf_decentral.job.planner.predict import Prediction
-from hf_decentral.sync.chooser.ranking import TIE_RATIO
+from hf_decentral.job.planner.ranking import TIE_RATIO
 from hf_decentral.sync.codecs.gradients.formats import PLAIN
 from hf_decentral.tools.bench.variants import TABLE
 from hf_decentral.utils import pictures

@@ -48,8 +48,8 @@ from typing import Any
 
 from hf_decentral import script_patches
 from hf_decentral.errors import LaunchError, exit_without_traceback, out_of_range_error
-from hf_decentral.job.elastic.config import is_majority
-from hf_decentral.job.elastic.lighthouse import serve_lighthouse
+from hf_decentral.features.elastic.config import is_majority
+from hf_decentral.features.elastic.lighthouse import serve_lighthouse
 from hf_decentral.sync.codecs.gradients.formats import FORMATS
 from hf_decentral.tools.bench.namespaces import DEVICE, NamespaceHosts
 from hf_decentral.utils.files import check_writable, write_json
@@ -293,7 +293,9 @@ def _kill_self_when_parent_exits() -> None:
 
 
 def _run_coordinator(drill: FaultDrillSettings, bind_address: str, address_pipe: Connection) -> None:
-    from hf_decentral.job.elastic.group import start_tcp_store_server  # the drill itself does without torch
+    from hf_decentral.features.elastic.group import (
+        start_tcp_store_server,  # the drill itself does without torch
+    )
 
     with ExitStack() as stack:
         if drill.mode == LIGHTHOUSE:

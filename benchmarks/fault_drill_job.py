@@ -80,7 +80,7 @@ def main(folder: str, slot: int, drill: dict[str, Any]) -> None:
     """Train, evaluate and save a tiny GPT-2 with the stock Trainer, as one host of a fault-injection test."""
     library: Any = sys.modules["transformers"]
     reporter = StepReporterCallback(folder, slot, drill["sleep"])
-    logger = logging.getLogger("hf_decentral.job.elastic")
+    logger = logging.getLogger("hf_decentral.features.elastic")
     logger.setLevel(logging.DEBUG)  # the start of a run and of a transfer are events too
     logger.addHandler(reporter)
     library.set_seed(drill["seed"])

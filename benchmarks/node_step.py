@@ -32,7 +32,7 @@ from typing import Any, NamedTuple
 
 from benchmarks import node_job
 from hf_decentral.errors import LaunchError, exit_without_traceback
-from hf_decentral.sync.chooser import step_ratios
+from hf_decentral.job.planner import step_ratios
 from hf_decentral.tools.bench.launch import exit_on_signals, run_workers
 from hf_decentral.tools.bench.namespaces import NamespaceHosts
 from hf_decentral.utils.files import write_json

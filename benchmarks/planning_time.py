@@ -12,8 +12,8 @@ from statistics import median
 import numpy as np
 
 from benchmarks.length_samples import PASS_OVERHEAD, SAMPLES_PER_STEP, draw_lengths
-from hf_decentral.job.balance.lengths.costs import TokenCost
-from hf_decentral.job.balance.lengths.plan import BatchLengths, plan_step
+from hf_decentral.features.balance.lengths.costs import TokenCost
+from hf_decentral.features.balance.lengths.plan import BatchLengths, plan_step
 
 SAMPLES, WORKERS, STEPS = 512, 16, 50
 

@@ -20,12 +20,12 @@ pytest_plugins = ["tests.cells", "tests.skips"]
 pytest.register_assert_rewrite(
     "tests.cli.plan_command",
     "tests.cli.reproduce_command",
-    "tests.job.balance.heads",
-    "tests.job.balance.lengths.scripts",
-    "tests.job.balance.trainers",
+    "tests.features.balance.heads",
+    "tests.features.balance.lengths.scripts",
+    "tests.features.balance.trainers",
     "tests.launch.listeners",
     "tests.launch.rescue",
-    "tests.plugin.report.loops",
+    "tests.features.report.loops",
     "tests.trainer.evaluation.evaluation_cases",
     "tests.trainer.sharded_runs",
     "tests.trainer.signals",
@@ -35,7 +35,7 @@ pytest.register_assert_rewrite(
 LONGEST = (
     "tests/sync/codecs/test_triton.py",
     "tests/tools/bench/test_compare.py",
-    *(f"tests/{name}/" for name in ("virtual_gpu", "slurm", "twins", "plugin/backends", "plugin/deepspeed")),
+    *(f"tests/{name}/" for name in ("virtual_gpu", "slurm", "twins", "features/sharded")),
 )
 
 # Property tests draw the same examples in every run, and do not fail because the machine is slow.

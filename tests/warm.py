@@ -333,7 +333,7 @@ def _hide_preloaded_modules_from_comparison() -> None:
 
     The server has imported none of them, and to touch its modules would copy 30 MB into each fork.
     """
-    comparison: Any = importlib.import_module("hf_decentral.plugin.comparison")
+    comparison: Any = importlib.import_module("hf_decentral.features.comparison.machines")
     last = next(reversed(sys.modules))
 
     def copy() -> dict[str, ModuleType | None]:

@@ -35,7 +35,7 @@ class ExportCommand:
 
     def run(self) -> None:
         """Write the new folder, and say what it holds."""
-        from hf_decentral.job.checkpoint.convert.export import export_checkpoint
+        from hf_decentral.features.export.export import export_checkpoint
 
         notes = export_checkpoint(
             self.checkpoint,

@@ -8,8 +8,8 @@ from pathlib import Path
 
 from hf_decentral.cli.app import console, errors
 from hf_decentral.errors import out_of_range_error
+from hf_decentral.features.elastic.lighthouse import serve_lighthouse
 from hf_decentral.job.config.options import option
-from hf_decentral.job.elastic.lighthouse import serve_lighthouse
 from hf_decentral.utils.files import write_json
 from hf_decentral.utils.network import LIGHTHOUSE_PORT
 

@@ -147,7 +147,7 @@ class PlanCommand(PlanSettings):
             show(format_launch_command(measured, self.write))
 
     def _balance(self, given: ClusterProfile, notes: list[str]) -> ClusterProfile:
-        from hf_decentral.job.balance.planning import balance_by_tokens, balance_cluster_profile
+        from hf_decentral.features.balance.planning import balance_by_tokens, balance_cluster_profile
 
         if (lengths := self.parse_lengths()) and self.global_batch:
             return balance_by_tokens(given, self.global_batch, self.accumulation or 1, lengths, notes)

@@ -18,11 +18,9 @@ from hf_decentral.cli.app import add_command, console, errors
 from hf_decentral.errors import SettingsError, out_of_range_error
 from hf_decentral.job.config.flag_values import check_topology_spelling, parse_hosts_flag, parse_whole_numbers
 from hf_decentral.job.config.options import option
-from hf_decentral.topology import TABLE, Round, Spectrum, Topology, build, names, spectrum
-from hf_decentral.topology.base import check_period_can_be_analyzed, group_by_host
-from hf_decentral.topology.files import read_topology
-from hf_decentral.topology.plots import plot_rounds, plot_rounds_to_consensus
-from hf_decentral.topology.report import (
+from hf_decentral.tools.topologies.files import read_topology
+from hf_decentral.tools.topologies.plots import plot_rounds, plot_rounds_to_consensus
+from hf_decentral.tools.topologies.report import (
     MAX_SPECTRUM_WORKERS,
     REDUCTION_FACTOR,
     format_round,
@@ -30,6 +28,8 @@ from hf_decentral.topology.report import (
     measure_rounds_to_consensus,
     summarize_topology,
 )
+from hf_decentral.topology import TABLE, Round, Spectrum, Topology, build, names, spectrum
+from hf_decentral.topology.base import check_period_can_be_analyzed, group_by_host
 from hf_decentral.topology.shards import find_sharded_rounds
 from hf_decentral.topology.spectrum import measure_consensus_contraction
 from hf_decentral.topology.traffic import count_mean_model_copies_sent, count_model_copies_sent

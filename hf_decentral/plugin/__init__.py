@@ -8,7 +8,7 @@ The main modules::
     lifecycle.py       starts a run: finds its machines, measures their link, compares them (comparison.py)
     loop_mixin.py      the plugin's methods for a loop's data, steps and checkpoints
 
-    balance.py         attaches ``job/balance/``
-    elastic.py         attaches ``job/elastic/``
+    balance.py         attaches ``features/balance/``
+    elastic.py         attaches ``features/elastic/``
     report/            the startup message, and the report at the end
 """

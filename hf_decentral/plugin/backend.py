@@ -66,7 +66,7 @@ class NodeBackend:
     def check_settings(self, settings: Settings) -> None:
         """Refuse settings that this library cannot run."""
         if settings.lighthouse:
-            from hf_decentral.job.elastic.names import get_elastic_flag  # only such a run loads elastic/
+            from hf_decentral.features.elastic.names import get_elastic_flag  # only such a run loads elastic/
 
             raise make_refusal(ELASTIC, "sharding", f"{self.sharding} was given with {get_elastic_flag()}")
         if self.stock_sharding and (must_shard_inside_nodes(settings) or settings.look_ahead):

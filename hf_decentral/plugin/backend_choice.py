@@ -17,7 +17,7 @@ from hf_decentral.plugin.backend import NodeBackend, make_stock_settings, must_s
 from hf_decentral.plugin.ddp_backend import DDPBackend
 
 if TYPE_CHECKING:
-    from hf_decentral.plugin.deepspeed.nodes import NodeGroups
+    from hf_decentral.features.sharded.deepspeed.nodes import NodeGroups
 
 _UNSHARDED_TYPES = ("NO", "MULTI_CPU", "MULTI_GPU", "MULTI_XPU", "MULTI_NPU")
 
@@ -46,15 +46,15 @@ def choose_backend(
             backend.obstacle = f"the device type {accelerator.device.type}"
         return backend
 
-    from hf_decentral.plugin.sharding_choice import find_obstacle
+    from hf_decentral.features.sharded.auto_choice import find_obstacle
 
     ask_library = None
     if accelerator.distributed_type == DistributedType.FSDP:
-        from hf_decentral.plugin.fsdp.backend import find_fsdp_obstacle
+        from hf_decentral.features.sharded.fsdp.backend import find_fsdp_obstacle
 
         ask_library = find_fsdp_obstacle
     elif accelerator.distributed_type == DistributedType.DEEPSPEED and accelerator.parallelism_config is None:
-        from hf_decentral.plugin.deepspeed.backend import find_zero_obstacle
+        from hf_decentral.features.sharded.deepspeed.backend import find_zero_obstacle
 
         ask_library = find_zero_obstacle
     check_agreement()
@@ -72,7 +72,7 @@ def _make_backend(
 ) -> NodeBackend:
     distributed_type = accelerator.distributed_type
     if distributed_type == DistributedType.FSDP:
-        from hf_decentral.plugin.fsdp import backend, mesh
+        from hf_decentral.features.sharded.fsdp import backend, mesh
 
         needs_mesh = must_shard_inside_nodes(settings) or (settings.look_ahead and not settings.lighthouse)
         if needs_mesh and mesh.is_flat(accelerator.parallelism_config) and dist.is_initialized():
@@ -83,7 +83,7 @@ def _make_backend(
     choose_zero_groups(find_deepspeed_plugin(), settings)
     groups = find_zero_groups()
     if groups:
-        from hf_decentral.plugin.deepspeed.backend import ZeroBackend
+        from hf_decentral.features.sharded.deepspeed.backend import ZeroBackend
 
         return ZeroBackend(accelerator, groups)
 
@@ -107,7 +107,7 @@ def check_nodes_before_model_loads(args: Any, settings: Settings) -> None:
         return
     has_mesh = args.parallelism_config or parse_flag_from_env("ACCELERATE_USE_PARALLELISM_CONFIG")
     if must_shard_inside_nodes(settings) and not has_mesh:
-        from hf_decentral.plugin.fsdp.mesh import check_launched_nodes
+        from hf_decentral.features.sharded.fsdp.mesh import check_launched_nodes
 
         check_launched_nodes(settings, args.world_size)
 
@@ -115,7 +115,7 @@ def check_nodes_before_model_loads(args: Any, settings: Settings) -> None:
 def choose_zero_groups(deepspeed_plugin: Any, settings: Settings) -> None:
     """Make ZeRO shard only inside each node, if a DeepSpeed run gossips or compresses. Collective."""
     if deepspeed_plugin is not None:
-        from hf_decentral.plugin.deepspeed.nodes import choose_groups
+        from hf_decentral.features.sharded.deepspeed.nodes import choose_groups
 
         choose_groups(deepspeed_plugin.deepspeed_config, settings)
 
@@ -130,7 +130,7 @@ def find_zero_groups() -> NodeGroups | None:
     """Return the process groups of a DeepSpeed run whose nodes are workers; None in any other run."""
     if find_deepspeed_plugin() is None:
         return None
-    from hf_decentral.plugin.deepspeed.nodes import get_node_groups
+    from hf_decentral.features.sharded.deepspeed.nodes import get_node_groups
 
     return get_node_groups()
 
@@ -140,7 +140,7 @@ def keep_optimizer_under_deepspeed(name: str, is_built_by_script: bool = True) -
     plugin = find_deepspeed_plugin()
     if plugin is None:
         return
-    from hf_decentral.plugin.deepspeed import config
+    from hf_decentral.features.sharded.deepspeed import config
 
     if find_zero_groups() and is_built_by_script:
         config.keep_optimizer(plugin.deepspeed_config, name)

@@ -15,17 +15,17 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from hf_decentral.errors import MismatchError
+from hf_decentral.features.comparison.hyperparameters import describe_loop
+from hf_decentral.features.comparison.machines import MachineComparison
+from hf_decentral.features.report import RunReport
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.job.config.strategy import AUTO
-from hf_decentral.plugin.comparison import MachineComparison
 from hf_decentral.plugin.devices import name_device
 from hf_decentral.plugin.global_batch import explain_unused_balance, refuse_same_batch_in_loop
-from hf_decentral.plugin.report import RunReport
 from hf_decentral.sync.codecs.gradients.formats import AUTO_FORMAT
 from hf_decentral.sync.handlers.base import CurrentHandler, SyncHandler
 from hf_decentral.sync.handlers.state import Machines
 from hf_decentral.sync.replicas.configs import Description, describe_models
-from hf_decentral.sync.replicas.hyperparameters import describe_loop
 from hf_decentral.sync.replicas.machines import get_machine
 from hf_decentral.sync.replicas.parameters import get_full_shape, has_pretrained_weights, to_local
 from hf_decentral.sync.transport.link_test import measure_link_bandwidth, ring_all_reduce_mean_

@@ -18,7 +18,7 @@ from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, wraps_method
 
 if TYPE_CHECKING:
-    from hf_decentral.plugin.balance import Plugin as BalancingPlugin
+    from hf_decentral.features.balance.plugin import Plugin as BalancingPlugin
 
     class Plugin(BalancingPlugin, Protocol):
         """What these methods use of the DecentralizedPlugin, which imports this module."""
@@ -65,7 +65,7 @@ class TrainingLoopHelpersMixin:
             count_labels: a function that returns the number by which a batch's loss is divided. By default
                 that is its ``labels`` other than -100, or its samples if it has none.
         """
-        from hf_decentral.plugin.balance import make_speed_balanced_loader
+        from hf_decentral.features.balance.plugin import make_speed_balanced_loader
 
         return make_speed_balanced_loader(self, loader, count_labels)
 
@@ -148,12 +148,12 @@ class TrainingLoopHelpersMixin:
 
     @wraps_method(AcceleratorLayer.PLUGIN, "save_state")
     def _save_stock_sharded_state(self: Plugin, original: Method, *args: Any, **kwargs: Any) -> Any:
-        from hf_decentral.job.checkpoint.stock_sharding import save_state
+        from hf_decentral.features.sharded.stock_sharding import save_state
 
         return save_state(self, original, *args, **kwargs)
 
     @wraps_method(AcceleratorLayer.PLUGIN, "load_state")
     def _load_stock_sharded_state(self: Plugin, original: Method, *args: Any, **kwargs: Any) -> None:
-        from hf_decentral.job.checkpoint.stock_sharding import load_state
+        from hf_decentral.features.sharded.stock_sharding import load_state
 
         load_state(self, original, *args, **kwargs)

@@ -58,9 +58,9 @@ from hf_decentral.utils.patch_list import check_accelerator_attributes, check_pa
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
 
+    from hf_decentral.features.elastic.handler import ElasticHandler
+    from hf_decentral.features.report.run_report import RunReport
     from hf_decentral.job.checkpoint.stock_files import StockFiles
-    from hf_decentral.job.elastic.handler import ElasticHandler
-    from hf_decentral.plugin.report.run_report import RunReport
     from hf_decentral.sync.gossip import Gossip
 
 # The attribute in which an Accelerator holds its plugin.
@@ -192,7 +192,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         config = build_sync_config(self.settings, accelerator.num_processes, self.backend.workers, self.axis)
         if settings.lighthouse:
             # The import is local, so that runs without fault tolerance do not load its code.
-            from hf_decentral.plugin.elastic import make_elastic_lifecycle
+            from hf_decentral.features.elastic.plugin import make_elastic_lifecycle
 
             return make_elastic_lifecycle(accelerator, settings, config, self._topology_object is not None)
         return RunLifecycle(self._make_handler(config), settings, accelerator)
@@ -204,7 +204,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
             return AllReduceHandler(config)
 
         if gossips_between_nodes(self.settings, self._topology_object is not None, config):
-            from hf_decentral.sync.handlers.node import NodeGossipHandler
+            from hf_decentral.features.nodes.handler import NodeGossipHandler
 
             return NodeGossipHandler(config, self._get_gossip_options, bool(self.settings.gossip_between))
 

@@ -43,8 +43,8 @@ from hf_decentral.script_patches.process_groups import patch_process_groups
 from hf_decentral.script_patches.trainer_classes import patch_trainer_classes
 
 if TYPE_CHECKING:
+    from hf_decentral.features.same_batch.single_gpu.script import SingleGpuPatches
     from hf_decentral.script_patches.patches import ScriptPatches
-    from hf_decentral.script_patches.single_gpu.script import SingleGpuPatches
 
 
 def log_to_stderr() -> None:
@@ -109,14 +109,14 @@ def _should_warn_of_unused_settings(marker: WorkerMarker) -> bool:
 @contextmanager
 def _adapt_to_same_batch(options: Mapping[str, str]) -> Iterator[SingleGpuPatches | None]:
     """Yield the patches for a script that was written for one GPU; None without ``same_batch``."""
-    from hf_decentral.script_patches.single_gpu.seeds import find_script_seed
+    from hf_decentral.features.same_batch.single_gpu.seeds import find_script_seed
 
     seed = find_script_seed(options)
     if seed is None:
         yield None
         return
-    from hf_decentral.script_patches.single_gpu.script import SingleGpuPatches
-    from hf_decentral.script_patches.single_gpu.services import explain_missing_token
+    from hf_decentral.features.same_batch.single_gpu.script import SingleGpuPatches
+    from hf_decentral.features.same_batch.single_gpu.services import explain_missing_token
 
     patches = SingleGpuPatches(seed, options)
     try:
@@ -248,7 +248,7 @@ def main(words: Sequence[str] | None = None) -> None:
 
     hf_decentral's own errors are shown without a traceback.
     """
-    from hf_decentral.script_patches.single_gpu.seeds import find_script_seed, restart_with_hash_seed
+    from hf_decentral.features.same_batch.single_gpu.seeds import find_script_seed, restart_with_hash_seed
 
     is_command_line = words is None
     words = list(sys.argv[1:] if words is None else words)

@@ -21,6 +21,12 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from hf_decentral.errors import CheckpointError, LaunchError
+from hf_decentral.features.report import finish_reports
+from hf_decentral.features.sharded.deepspeed.script import (
+    EarlyZeroGroups,
+    follow_config_optimizer,
+    keep_accumadam,
+)
 from hf_decentral.hook.marker import mark_as_training_process
 from hf_decentral.job.checkpoint.folder import read_manifest
 from hf_decentral.job.config.settings import Settings, get_settings_from_flags
@@ -39,7 +45,6 @@ from hf_decentral.plugin.global_batch import refuse_same_batch_in_loop
 from hf_decentral.plugin.membership import count_gossiping_workers
 from hf_decentral.plugin.optimizer import convert_to_accumadam
 from hf_decentral.plugin.plugin import _PLUGIN
-from hf_decentral.plugin.report import finish_reports
 from hf_decentral.plugin.wrapping import CHECKPOINT_METHODS, is_patched
 from hf_decentral.script_patches.ddp import DDPPatches
 from hf_decentral.script_patches.deferred import call_when_imports_settle
@@ -47,7 +52,6 @@ from hf_decentral.script_patches.flags import DecentralFlagExtractor
 from hf_decentral.script_patches.loop import UnmodifiedScriptPlugin
 from hf_decentral.script_patches.methods import Method, replace_method
 from hf_decentral.script_patches.plain_loop import PlainDDPLoopPatches
-from hf_decentral.script_patches.zero import EarlyZeroGroups, follow_config_optimizer, keep_accumadam
 from hf_decentral.sync.codecs.gradients.formats import PLAIN
 from hf_decentral.sync.gossip.registry import list_gossip_handles
 from hf_decentral.sync.replicas.parameters import get_params

@@ -117,7 +117,7 @@ def _init_gloo_on_forwarded_device(
     timeout: object = timedelta(minutes=30),
     **kwargs: Any,
 ) -> None:
-    from hf_decentral.sync.transport.tunnel import get_gloo_device
+    from hf_decentral.sync.transport.forwarded_ports import get_gloo_device
 
     options = kwargs.get("options", timeout)  # the other overload, whose caller has chosen the devices
     if isinstance(options, timedelta):

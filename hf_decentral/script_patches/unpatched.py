@@ -39,7 +39,7 @@ def _check_request_and_train(
 ) -> Any:
     from hf_decentral.job.checkpoint import request as requests
     from hf_decentral.job.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
-    from hf_decentral.job.checkpoint.rescue import RESUME_VARIABLE
+    from hf_decentral.job.checkpoint.launcher_files import RESUME_VARIABLE
     from hf_decentral.job.checkpoint.skipped import holds_saved_work
 
     request = requests.get_open_request()

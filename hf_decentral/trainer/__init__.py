@@ -12,8 +12,8 @@ The main modules::
     step_end.py          logs, evaluates, saves and stops on all workers together (lockstep.py)
     averaged_weights.py  evaluates and saves the workers' average (consensus.py)
     stream.py            fits streamed gossip around the steps
-    balance.py           attaches ``job/balance/`` (same_batch.py, compared_workers.py)
-    elastic.py           attaches ``job/elastic/``
+    balance.py           attaches ``features/balance/`` (same_batch.py, compared_workers.py)
+    elastic.py           attaches ``features/elastic/``
     checkpoints/         saves and resumes
     evaluation/          evaluates with few exchanges
     trl/                 adapts TRL's trainers

@@ -7,7 +7,7 @@ from typing import cast
 
 from transformers import Trainer
 
-from hf_decentral.job.balance.heads import is_defined_in, is_method_defined_in
+from hf_decentral.features.balance.heads import is_defined_in, is_method_defined_in
 from hf_decentral.sync.codecs.gradients.formats import is_quantized
 from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
 from hf_decentral.trainer.interface import PluginTrainer

@@ -10,8 +10,8 @@ from typing import Any
 from torch import Tensor
 from transformers import TrainerCallback
 
-from hf_decentral.plugin.meter import ThroughputMeter, estimate_consensus_distance
 from hf_decentral.plugin.plugin import DecentralizedPlugin
+from hf_decentral.tools.experiments.meter import ThroughputMeter, estimate_consensus_distance
 
 
 class StepTimer(TrainerCallback):

@@ -15,8 +15,10 @@ from transformers.trainer import Trainer
 from transformers.trainer_utils import has_length
 
 from hf_decentral.errors import DataError
+from hf_decentral.features.comparison.arguments import LIBRARIES, describe_arguments, list_custom_arguments
+from hf_decentral.features.comparison.hyperparameters import describe_training
+from hf_decentral.features.comparison.machines import is_dealt
 from hf_decentral.job.checkpoint.disks import Gather
-from hf_decentral.plugin.comparison import is_dealt
 from hf_decentral.plugin.global_batch import (
     BatchFactors,
     count_data_parallel_processes,
@@ -25,8 +27,6 @@ from hf_decentral.plugin.global_batch import (
 )
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.sync.replicas.handshake import check_same_on_all_workers
-from hf_decentral.sync.replicas.hyperparameters import describe_training
-from hf_decentral.trainer.compared_arguments import LIBRARIES, describe_arguments, list_custom_arguments
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.upstream import is_overridden
 from hf_decentral.utils.combinations import SAME_BATCH
@@ -152,8 +152,8 @@ def report_global_batch(trainer: PluginTrainer, loader: object) -> None:
         and is_under_our_launcher()
         and not plugin.settings.has_one_worker(plugin.processes)
     ):
-        # The import is local, since it loads job/balance/, which the other runs do not need.
-        from hf_decentral.trainer.same_batch import would_accept_same_batch
+        # The import is local, since it loads features/balance/, which the other runs do not need.
+        from hf_decentral.features.same_batch.trainer import would_accept_same_batch
 
         accepts_same_batch = would_accept_same_batch(trainer, loader)
     batch = describe_global_batch(plugin.settings, factors, plugin.workers, accepts_same_batch)

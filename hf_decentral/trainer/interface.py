@@ -17,7 +17,7 @@ from hf_decentral.trainer.label_count import LossFactor
 from hf_decentral.trainer.upstream import TrainerMixin
 
 if TYPE_CHECKING:
-    from hf_decentral.trainer.trl.metrics import DeferredMetrics
+    from hf_decentral.features.trl.metrics import DeferredMetrics
 
 
 class PluginTrainer(TrainerMixin):

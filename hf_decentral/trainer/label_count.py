@@ -51,7 +51,7 @@ def call_if_count_is_ignored(
         wrapped: the model inside the wrappers with which it trains.
         if_used: is called instead if the model is seen to divide by the count.
     """
-    from hf_decentral.job.balance.heads import Divisor, find_loss_divisor
+    from hf_decentral.features.balance.heads import Divisor, find_loss_divisor
 
     divisor = find_loss_divisor(model)
     if divisor is Divisor.LABELS:

@@ -13,9 +13,9 @@ from hf_decentral.sync.handlers.state import OWN_LOOP
 from hf_decentral.trainer import arguments, data, losses
 from hf_decentral.trainer.checkpoints.read import states
 from hf_decentral.trainer.checkpoints.read.train_calls import TrainCall
-from hf_decentral.trainer.features import InstalledFeatures
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.own_code import find_unknown_code
+from hf_decentral.trainer.parts import InstalledFeatures
 from hf_decentral.trainer.residuals import QuantizationResidualCache
 from hf_decentral.utils.launched import declare_checkpoint_folder
 from hf_decentral.utils.log import warn_once

@@ -13,7 +13,7 @@ import transformers.trainer
 from torch import Tensor
 from transformers import Trainer
 
-from hf_decentral.job.balance.heads import STOCK, is_defined_in
+from hf_decentral.features.balance.heads import STOCK, is_defined_in
 from hf_decentral.job.checkpoint.disks import Gather
 from hf_decentral.sync.gossip.clipping import shares_estimates
 from hf_decentral.trainer.interface import PluginTrainer

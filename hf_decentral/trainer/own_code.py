@@ -10,7 +10,7 @@ from torch import nn
 from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimizer_pre_hooks
 from transformers import Trainer, TrainerCallback
 
-from hf_decentral.job.balance.heads import STOCK, is_defined_in, is_method_defined_in
+from hf_decentral.features.balance.heads import STOCK, is_defined_in, is_method_defined_in
 from hf_decentral.trainer.upstream import is_trl_trainer
 
 LIBRARIES = (*STOCK, "torch.", "accelerate.", "peft.", "trl.", "bitsandbytes.", "kernels.")
@@ -43,7 +43,7 @@ def find_unknown_code(trainer: Trainer) -> str:
     libraries: tuple[str, ...] = _LOOP_LIBRARIES
     bases = type(trainer).__mro__
     if is_trl_trainer(trainer):
-        from hf_decentral.trainer.trl.table import is_version_tested
+        from hf_decentral.features.trl.table import is_version_tested
 
         if not is_version_tested():
             return "this version of TRL"

@@ -14,7 +14,7 @@ from typing import Any, cast
 
 from torch import Tensor
 
-from hf_decentral.job.balance.heads import STOCK, is_defined_in
+from hf_decentral.features.balance.heads import STOCK, is_defined_in
 from hf_decentral.trainer import losses
 from hf_decentral.trainer.checkpoints.write.triggers import SaveTriggers
 from hf_decentral.trainer.interface import PluginTrainer

@@ -23,7 +23,8 @@ from hf_decentral.job.checkpoint.source import Source
 from hf_decentral.optimizers import table
 from hf_decentral.plugin.launch import check_accelerate_prepares_model
 from hf_decentral.plugin.plugin import DecentralizedPlugin
-from hf_decentral.trainer import arguments, data, features, lockstep, upstream
+from hf_decentral.trainer import arguments, data, lockstep, upstream
+from hf_decentral.trainer import parts as features
 from hf_decentral.trainer.averaged_weights import use_averaged_weights
 from hf_decentral.trainer.batches import BatchLockstep
 from hf_decentral.trainer.checkpoints.write.writer import TrainerCheckpoints
@@ -37,7 +38,7 @@ from hf_decentral.utils.launched import declare_output_folder
 from hf_decentral.utils.patch_list import check_patched_names
 
 if TYPE_CHECKING:
-    from hf_decentral.trainer.trl.metrics import DeferredMetrics
+    from hf_decentral.features.trl.metrics import DeferredMetrics
 
 
 def _skip_override_under_plain_ddp[Method: Callable[..., Any]](method: Method) -> Method:

@@ -8,7 +8,7 @@ import transformers
 from packaging.version import Version
 from transformers import Trainer
 
-from hf_decentral.job.balance.heads import STOCK, is_defined_in
+from hf_decentral.features.balance.heads import STOCK, is_defined_in
 from hf_decentral.utils.log import warn_once
 
 # The base of our mixin. Type checkers see a Trainer; at run time the concrete class chooses which one.

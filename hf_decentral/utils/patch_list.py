@@ -65,7 +65,7 @@ PATCHES = {
             "script_patches.process_groups", "ProcessGroupGloo.__init__ ProcessGroupGloo._Options", _TUNNEL
         ),
         Patch("script_patches.process_groups", "distributed_c10d._new_process_group_helper", _TUNNEL),
-        Patch("script_patches.single_gpu", "distributed_c10d._new_process_group_helper", _SCRIPTS),
+        Patch("features.same_batch.single_gpu", "distributed_c10d._new_process_group_helper", _SCRIPTS),
         Patch("script_patches", "distributed_c10d._update_default_pg distributed_c10d.rendezvous", _SCRIPTS),
     ],
     "torch.distributed.algorithms.join:Join": [
@@ -102,9 +102,12 @@ PATCHES = {
         Patch("script_patches.ddp", "__init__ register_comm_hook", _SCRIPTS),
     ],
     "torch.distributed.fsdp:FullyShardedDataParallel": [
-        Patch("plugin.fsdp", "set_state_dict_type summon_full_params", _FSDP1),
-        Patch("plugin.fsdp", "optim_state_dict full_optim_state_dict sharded_optim_state_dict", _FSDP1),
-        Patch("plugin.fsdp", "state_dict no_sync clip_grad_norm_", _FSDP1),  # on the model that stands in
+        Patch("features.sharded.fsdp", "set_state_dict_type summon_full_params", _FSDP1),
+        Patch(
+            "features.sharded.fsdp", "optim_state_dict full_optim_state_dict sharded_optim_state_dict", _FSDP1
+        ),
+        # These on the model that stands in.
+        Patch("features.sharded.fsdp", "state_dict no_sync clip_grad_norm_", _FSDP1),
     ],
     "torch.amp:GradScaler": [Patch("sync.replicas.step_listeners", "_unscale_grads_", _ANY_GRADIENT)],
     "torch.autograd": [
@@ -125,20 +128,22 @@ PATCHES = {
     ],
     "accelerate:Accelerator": [
         Patch("script_patches", "__init__ prepare prepare_model prepare_optimizer", _SCRIPTS),
-        Patch("plugin.fsdp", "_prepare_fsdp2", _FSDP1),
+        Patch("features.sharded.fsdp", "_prepare_fsdp2", _FSDP1),
         Patch("job.checkpoint.model_saves", "save", _DISKS),
-        Patch("plugin.balance", "clip_grad_norm_ clip_grad_value_", _UNEVEN),
-        Patch("job.balance.balancer", "_do_sync", _UNEVEN),
+        Patch("features.balance.plugin", "clip_grad_norm_ clip_grad_value_", _UNEVEN),
+        Patch("features.balance.balancer", "_do_sync", _UNEVEN),
         Patch("trainer", "gather gather_for_metrics reduce pad_across_processes", _LATENCY),
     ],
     "accelerate": [
-        Patch("plugin.fsdp", "ParallelismConfig.fsdp_dim_names", "HSDP's All-Reduce can be replaced"),
+        Patch(
+            "features.sharded.fsdp", "ParallelismConfig.fsdp_dim_names", "HSDP's All-Reduce can be replaced"
+        ),
         Patch("plugin.ddp_backend", "local_sgd.LocalSGD.__enter__", _PLUGINS),
         Patch("plugin.arrivals", "data_loader.DataLoaderShard.__iter__", _PLUGINS),
         Patch("plugin.arrivals", "data_loader.DataLoaderDispatcher.__iter__", _PLUGINS),
         Patch("plugin.arrivals", "scheduler.AcceleratedScheduler.step", _PLUGINS),
-        Patch("plugin.sharded_start", "accelerator.fsdp2_prepare_model", _EQUAL),
-        Patch("plugin.sharded_start", "utils.fsdp_utils.fsdp2_load_full_state_dict", _EQUAL),
+        Patch("features.sharded.start", "accelerator.fsdp2_prepare_model", _EQUAL),
+        Patch("features.sharded.start", "utils.fsdp_utils.fsdp2_load_full_state_dict", _EQUAL),
         Patch("script_patches.patches", "PartialState.__init__", _SCRIPTS),
     ],
     "transformers.trainer:Trainer": [
@@ -155,9 +160,9 @@ PATCHES = {
         Patch("trainer.search", "hyperparameter_search _report_to_hp_search", "all ranks prune a trial"),
     ],
     "transformers.trainer": [
-        Patch("script_patches.single_gpu.gpu_indices", "set_rng_state_for_device", _SCRIPTS),
+        Patch("features.same_batch.single_gpu.gpu_indices", "set_rng_state_for_device", _SCRIPTS),
         Patch("script_patches", "Trainer TrainingArguments", _SCRIPTS),  # and their Seq2Seq versions
-        Patch("trainer.zero_nodes", "deepspeed_load_checkpoint", _NODE_GROUP, "raise"),
+        Patch("features.sharded.deepspeed.trainer", "deepspeed_load_checkpoint", _NODE_GROUP, "raise"),
         Patch("trainer.losses", "nested_gather distributed_broadcast_scalars", _LATENCY),
         Patch("trainer.checkpoints", "TrainingArguments.should_save TrainerControl.state", _DISKS),
         Patch("trainer.checkpoints", "TrainerState.save_to_json", "an evaluation marks the best checkpoint"),
@@ -171,36 +176,39 @@ PATCHES = {
     "transformers.trainer:CallbackHandler": [
         Patch("trainer.search", "on_train_end", "all ranks prune a trial"),
         Patch("trainer", "call_event", "all ranks follow a callback's decision"),
-        Patch("trainer.trl.metrics", "on_pre_optimizer_step", _LATENCY),
+        Patch("features.trl.metrics", "on_pre_optimizer_step", _LATENCY),
     ],
     "transformers.utils": [
-        Patch("script_patches.single_gpu.services", "PushToHubMixin.push_to_hub", _SCRIPTS)
+        Patch("features.same_batch.single_gpu.services", "PushToHubMixin.push_to_hub", _SCRIPTS)
     ],
     # And that of its other kinds of data sets.
-    "datasets": [Patch("script_patches.single_gpu.services", "Dataset.push_to_hub", _SCRIPTS, "ignore")],
+    "datasets": [Patch("features.same_batch.single_gpu.services", "Dataset.push_to_hub", _SCRIPTS, "ignore")],
     "huggingface_hub.utils._http": [
         Patch("tools.bench.harmless", "set_client_factory", "the client can be read-only")
     ],
     "huggingface_hub._login": [
         Patch(
-            "script_patches.single_gpu.services", "login notebook_login interpreter_login", _SCRIPTS, "ignore"
+            "features.same_batch.single_gpu.services",
+            "login notebook_login interpreter_login",
+            _SCRIPTS,
+            "ignore",
         )
     ],
     "huggingface_hub.hf_api:HfApi": [
         Patch(
-            "script_patches.single_gpu.services",
+            "features.same_batch.single_gpu.services",
             "create_repo create_branch create_tag create_commit",
             _SCRIPTS,
         ),
-        Patch("script_patches.single_gpu.services", "upload_file upload_folder", _SCRIPTS),
+        Patch("features.same_batch.single_gpu.services", "upload_file upload_folder", _SCRIPTS),
     ],
     "transformers.modeling_utils": [
-        Patch("script_patches.single_gpu.gpu_indices", "check_and_set_device_map", _SCRIPTS)
+        Patch("features.same_batch.single_gpu.gpu_indices", "check_and_set_device_map", _SCRIPTS)
     ],
-    "numpy.random": [Patch("script_patches.single_gpu.seeds", "default_rng", _SCRIPTS)],
+    "numpy.random": [Patch("features.same_batch.single_gpu.seeds", "default_rng", _SCRIPTS)],
     "torch": [
-        Patch("script_patches.single_gpu.files", "save", _SCRIPTS),
-        Patch("script_patches.single_gpu.gpu_indices", "cuda._get_device_index", _SCRIPTS),
+        Patch("features.same_batch.single_gpu.files", "save", _SCRIPTS),
+        Patch("features.same_batch.single_gpu.gpu_indices", "cuda._get_device_index", _SCRIPTS),
         Patch("script_patches.outputs", "save", _OUTPUTS),
     ],
     "safetensors.torch": [Patch("script_patches.outputs", "save_file", _OUTPUTS)],
@@ -221,51 +229,55 @@ PATCHES = {
     ],
     "deepspeed": [
         # script_patches also wraps the first two.
-        Patch("plugin.deepspeed", "initialize zero.Init.__init__", _NODE_GROUP),
+        Patch("features.sharded.deepspeed", "initialize zero.Init.__init__", _NODE_GROUP),
         Patch(
-            "plugin.deepspeed",
+            "features.sharded.deepspeed",
             "zero.GatheredParameters.__enter__ zero.GatheredParameters.__exit__",
             _NODE_GROUP,
         ),
         # These on instances. Stage 3 has a step of its own.
         Patch(
-            "plugin.deepspeed", "DeepSpeedEngine.save_checkpoint DeepSpeedEngine.load_checkpoint", _NODE_GROUP
+            "features.sharded.deepspeed",
+            "DeepSpeedEngine.save_checkpoint DeepSpeedEngine.load_checkpoint",
+            _NODE_GROUP,
         ),
-        Patch("plugin.deepspeed", "DeepSpeedEngine._zero3_consolidated_16bit_state_dict", _NODE_GROUP),
         Patch(
-            "plugin.deepspeed",
+            "features.sharded.deepspeed", "DeepSpeedEngine._zero3_consolidated_16bit_state_dict", _NODE_GROUP
+        ),
+        Patch(
+            "features.sharded.deepspeed",
             "runtime.zero.stage_1_and_2.DeepSpeedZeroOptimizer.step",
             "ZeRO has step hooks",
         ),
     ],
     "trl": [
-        Patch("trainer.trl.reference", "trainer.dpo_trainer.prepare_fsdp", "TRL shards by layer", "ignore"),
-        Patch("trainer.trl.table", "SFTTrainer.compute_loss RewardTrainer.compute_loss", _LATENCY, "ignore"),
-        Patch("trainer.trl.table", "DPOTrainer._compute_loss KTOTrainer._compute_loss", _LATENCY, "ignore"),
-        Patch("trainer.trl.table", "GRPOTrainer._compute_loss GRPOTrainer._generate", _LATENCY, "ignore"),
-        Patch("trainer.trl.patches", "GRPOTrainer._generate_and_score_completions", _LATENCY, "ignore"),
-        Patch("trainer.trl.patches", "GRPOTrainer._calculate_rewards", _LATENCY, "ignore"),
-        Patch("trainer.trl.patches", "trainer.grpo_trainer.gather_object", _LATENCY, "ignore"),
+        Patch("features.trl.reference", "trainer.dpo_trainer.prepare_fsdp", "TRL shards by layer", "ignore"),
+        Patch("features.trl.table", "SFTTrainer.compute_loss RewardTrainer.compute_loss", _LATENCY, "ignore"),
+        Patch("features.trl.table", "DPOTrainer._compute_loss KTOTrainer._compute_loss", _LATENCY, "ignore"),
+        Patch("features.trl.table", "GRPOTrainer._compute_loss GRPOTrainer._generate", _LATENCY, "ignore"),
+        Patch("features.trl.patches", "GRPOTrainer._generate_and_score_completions", _LATENCY, "ignore"),
+        Patch("features.trl.patches", "GRPOTrainer._calculate_rewards", _LATENCY, "ignore"),
+        Patch("features.trl.patches", "trainer.grpo_trainer.gather_object", _LATENCY, "ignore"),
         # And watches the attributes _metrics and _total_train_tokens, which only instances have.
-        Patch("trainer.trl.metrics", "DPOTrainer.compute_loss GRPOTrainer.compute_loss", _LATENCY, "ignore"),
-        Patch("trainer.trl.patches", "DPOTrainer._precompute_ref_logps", _DISKS, "ignore"),
+        Patch("features.trl.metrics", "DPOTrainer.compute_loss GRPOTrainer.compute_loss", _LATENCY, "ignore"),
+        Patch("features.trl.patches", "DPOTrainer._precompute_ref_logps", _DISKS, "ignore"),
     ],
     "argparse:ArgumentParser": [Patch("script_patches", "parse_args parse_known_args", _SCRIPTS)],
-    "builtins": [Patch("script_patches.single_gpu.files", "open", _SCRIPTS)],
-    "io": [Patch("script_patches.single_gpu.files", "open", _SCRIPTS)],
+    "builtins": [Patch("features.same_batch.single_gpu.files", "open", _SCRIPTS)],
+    "io": [Patch("features.same_batch.single_gpu.files", "open", _SCRIPTS)],
     "multiprocessing.context": [Patch("script_patches", "_default_context", _SCRIPTS)],
     "multiprocessing.process:BaseProcess": [Patch("script_patches.patches", "run", _SCRIPTS)],
     "os": [
         Patch(
-            "script_patches.single_gpu.files",
+            "features.same_batch.single_gpu.files",
             "stat listdir scandir mkdir remove unlink rmdir rename replace",
             _SCRIPTS,
         )
     ],
-    "fcntl": [Patch("script_patches.single_gpu.files", "flock lockf", _SCRIPTS)],
-    "tempfile": [Patch("script_patches.single_gpu.files", "mkdtemp", _SCRIPTS)],
-    "random": [Patch("script_patches.single_gpu.resuming", "seed", _SCRIPTS)],
-    "shutil": [Patch("script_patches.single_gpu.files", "rmtree move", _SCRIPTS)],
+    "fcntl": [Patch("features.same_batch.single_gpu.files", "flock lockf", _SCRIPTS)],
+    "tempfile": [Patch("features.same_batch.single_gpu.files", "mkdtemp", _SCRIPTS)],
+    "random": [Patch("features.same_batch.single_gpu.resuming", "seed", _SCRIPTS)],
+    "shutil": [Patch("features.same_batch.single_gpu.files", "rmtree move", _SCRIPTS)],
 }
 
 _PUBLIC = "the library has a public name for it"
@@ -276,13 +288,13 @@ PRIVATE_NAMES = {
     "torch.nn.parallel:DistributedDataParallel": [Patch("sync.allreduce.reducer", "_sync_buffers", _PUBLIC)],
     "accelerate.state:AcceleratorState": [Patch("plugin", "_shared_state", _PUBLIC)],
     "accelerate.state:PartialState": [Patch("script_patches", "_shared_state", _SCRIPTS)],
-    "accelerate.state:GradientState": [Patch("job.balance", "_set_sync_gradients", _UNEVEN)],
+    "accelerate.state:GradientState": [Patch("features.balance", "_set_sync_gradients", _UNEVEN)],
     "transformers.trainer:Trainer": [
         Patch("trainer", "_get_train_sampler _get_grad_norm", _PUBLIC),
         Patch("trainer.checkpoints", "_finish_current_push _save_scaler", _DISKS),
     ],
     "transformers.modeling_utils:PreTrainedModel": [
-        Patch("plugin.fsdp", "_keys_to_ignore_on_save _no_split_modules", _PUBLIC)
+        Patch("features.sharded.fsdp", "_keys_to_ignore_on_save _no_split_modules", _PUBLIC)
     ],
 }
 # The following attributes exist only on instances, so they are checked once there is one.

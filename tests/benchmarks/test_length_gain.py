@@ -9,7 +9,7 @@ from transformers import trainer_pt_utils
 
 from benchmarks import length_gain, length_samples
 from benchmarks.length_results import Run, describe
-from hf_decentral.job.balance.heads import explain_unknown_loss
+from hf_decentral.features.balance.heads import explain_unknown_loss
 from tests.launch.rig import needs_namespaces, needs_sshd
 
 

@@ -17,7 +17,7 @@ from hf_decentral.job.planner import plan
 from hf_decentral.job.planner.measured import write_cluster_file
 from hf_decentral.job.planner.plan_report import MAX_ROWS, select_rows_to_print
 from hf_decentral.job.planner.scaling import predict_scaling
-from hf_decentral.sync.chooser.step_ratios import (
+from hf_decentral.job.planner.step_ratios import (
     Training,
     estimate_stream_ratio,
 )

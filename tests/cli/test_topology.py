@@ -10,8 +10,8 @@ import pytest
 from hf_decentral.errors import SettingsError
 from hf_decentral.job.config.flag_values import parse_hosts_flag
 from hf_decentral.rounds import Round
+from hf_decentral.tools.topologies.report import format_round
 from hf_decentral.topology import TABLE, build, names
-from hf_decentral.topology.report import format_round
 from tests.topology.known import serves
 
 

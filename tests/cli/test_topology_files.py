@@ -10,8 +10,8 @@ import pytest
 import torch
 from torch import Tensor
 
+from hf_decentral.tools.topologies.files import read_topology
 from hf_decentral.topology import build
-from hf_decentral.topology.files import read_topology
 
 RING = build("ring", 6)(0).matrix()
 PERIOD = torch.stack([round.matrix() for round in build("base_graph", 6).rounds()])

@@ -53,7 +53,7 @@ ARCHIVES = sorted(
 
 
 def resume(rank, release, name, folder):
-    if name == "stream_2x2":  # tests/trainer/workers/test_ddp_nodes.py migrates it to a worker on each node
+    if name == "stream_2x2":  # tests/features/nodes/test_trainer.py migrates it to a worker on each node
         os.environ["DECENTRAL_GOSSIP_BETWEEN"] = "gpus"
     if name == "only_model":  # without an optimizer's state, nothing records the release's clipping
         RecentSteps.is_used = False

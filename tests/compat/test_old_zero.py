@@ -7,8 +7,8 @@ import pytest
 import torch
 
 from tests.compat.floor import end_streams_as, use_floor_of
+from tests.features.sharded.deepspeed.runs import assert_close, run_on_nodes
 from tests.fixtures import write_nodes, write_zero
-from tests.plugin.deepspeed.runs import assert_close, run_on_nodes
 
 pytestmark = pytest.mark.processes
 WRITERS = {"zero": write_zero, "sharded": write_nodes}

@@ -2,7 +2,7 @@
 
 import re
 
-from hf_decentral.sync.chooser.table import STEP_RATIOS
+from hf_decentral.job.planner.ratio_table import STEP_RATIOS
 from tests.manual import ROOT
 
 PAGE = ROOT / "benchmarks/RESULTS.md"

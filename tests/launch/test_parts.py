@@ -276,7 +276,7 @@ def test_a_killed_workers_output_is_not_presented_as_the_cause():
 
 FAILING = """
 import os, sys
-from hf_decentral.job.elastic.quorum import HostStatus, NextGroupPlan, find_checkpoint_overwrite_error
+from hf_decentral.features.elastic.quorum import HostStatus, NextGroupPlan, find_checkpoint_overwrite_error
 from hf_decentral.errors import *
 host = HostStatus("", 0, 1, saved=5)
 shorten_duplicate_error(0, duplicate := DataError("a", "b", "c"))

@@ -11,7 +11,7 @@ from hf_decentral.errors import SettingsError
 from hf_decentral.optimizers import conversion
 from hf_decentral.optimizers.accum_adam import TrainerAccumAdam
 from hf_decentral.sync.transport import InMemoryTransport
-from tests.plugin.deepspeed import runs
+from tests.features.sharded.deepspeed import runs
 
 GRADIENTS = torch.randn(24, 4000, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
 WARM = {"horizon": "steps", "accum_warmup": 8}

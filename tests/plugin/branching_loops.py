@@ -15,9 +15,9 @@ from torch.utils.data import DataLoader
 from hf_decentral import DecentralizedPlugin
 from hf_decentral.script_patches.loop import UnmodifiedScriptPlugin
 from hf_decentral.sync.handlers.skipped_steps import skipped_steps
-from tests.plugin.backends.jobs import read_weights
-from tests.plugin.deepspeed import runs
-from tests.plugin.fsdp.jobs import launch
+from tests.features.sharded.backends.jobs import read_weights
+from tests.features.sharded.deepspeed import runs
+from tests.features.sharded.fsdp.jobs import launch
 from tests.streamed import launched, record_warnings
 
 STEPS, SAVED = 14, 7

@@ -11,8 +11,9 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral import DecentralizedPlugin
+from hf_decentral.features import report
 from hf_decentral.job.config.sources import resolve_settings
-from hf_decentral.plugin import lifecycle, report
+from hf_decentral.plugin import lifecycle
 from hf_decentral.script_patches.plain_loop import PlainDDPLoopPatches
 from hf_decentral.utils.launched import LaunchInfo
 from tests.plugin.loops import accelerator

@@ -22,8 +22,8 @@ from hf_decentral import (
 from hf_decentral.migrations import upgrade_gossip_state
 from hf_decentral.plugin import clipping
 from hf_decentral.sync.gossip.norms import RecentSteps
-from tests.plugin.backends import jobs
-from tests.plugin.deepspeed import runs as node_runs
+from tests.features.sharded.backends import jobs
+from tests.features.sharded.deepspeed import runs as node_runs
 from tests.processes import run
 from tests.trainer import runs
 from tests.versions import needs_fsdp_on_cpus

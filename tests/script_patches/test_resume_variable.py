@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from hf_decentral.hook import marker, restart
-from tests.plugin.deepspeed.launches import find_free_port
+from tests.features.sharded.deepspeed.launches import find_free_port
 from tests.scripts.launches import environment
 from tests.warm import PYTHON
 

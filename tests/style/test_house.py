@@ -148,7 +148,7 @@ def test_no_collective_unpickles():
     as_torch = [
         "hf_decentral/sync/transport/small_collectives.py"
     ] * 3  # runs the banned functions for a script
-    as_trl = "hf_decentral/trainer/trl/patches.py"  # joins four of GRPOTrainer's own calls into one
+    as_trl = "hf_decentral/features/trl/patches.py"  # joins four of GRPOTrainer's own calls into one
     assert [place.partition(":")[0] for place in found] == [
         "hf_decentral/plugin/objects.py",
         *as_torch,

@@ -7,10 +7,15 @@ from tests.style.sources import INSIDE, PACKAGE, places
 
 SELECTION = "plugin/backend"
 ADAPTERS = (
-    *("plugin/ddp_backend", "plugin/gradient_sync", "sync/gossip/ddp_node/", "sync/handlers/node"),
-    *("plugin/fsdp/", "plugin/sharded_start", "sync/allreduce/reducer/sharded", "trainer/trl/reference"),
-    *("plugin/deepspeed/", "script_patches/zero", "trainer/zero_nodes"),
-    "job/checkpoint/convert/",  # for both libraries' files, where no backend runs
+    *("plugin/ddp_backend", "plugin/gradient_sync", "features/nodes/", "sync/handlers/node"),
+    *(
+        "features/sharded/fsdp/",
+        "plugin/sharded_start",
+        "sync/allreduce/reducer/sharded",
+        "features/trl/reference",
+    ),
+    *("features/sharded/deepspeed/", "script_patches/zero", "trainer/zero_nodes"),
+    "features/export/",  # for both libraries' files, where no backend runs
 )
 # These plan or start jobs, and hold no model.
 OUTSIDE_TRAINING = ("cli/", "job/planner/", "launch/", "hook/", "tools/")

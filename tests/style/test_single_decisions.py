@@ -46,7 +46,7 @@ def test_only_the_table_and_the_plots_colours_name_a_format_that_gossip_lacks():
 
 
 def test_only_the_membership_reads_slots_outside_the_modules_of_elastic_runs():
-    rooms = ("plugin", "trainer", "job/balance", "sync/handlers")
+    rooms = ("plugin", "trainer", "features/balance", "sync/handlers")
     paths = [path for path in INSIDE if any(path.is_relative_to(PACKAGE / room) for room in rooms)]
     reading = {
         place.partition(":")[0] for place, node in places(paths, ast.Attribute) if node.attr == "slots"
@@ -65,7 +65,7 @@ def test_one_module_parses_yaml():
 
 
 def test_the_report_predicts_nothing_with_the_planner():
-    assert not [path for path in files_with("job.planner") if "plugin/report/" in path]
+    assert not [path for path in files_with("job.planner") if "features/report/" in path]
 
 
 @pytest.mark.processes

@@ -58,4 +58,4 @@ def test_a_steady_step_calls_few_files_and_no_planner_or_adapter():
         assert len(files["gossip"]) <= 10, " ".join(sorted(files["gossip"]))
         assert {"sync/allreduce/reduction.py", "sync/codecs/gradients/quantizer.py"} <= files["int4"]
         every = files["gossip"] | files["int4"]
-        assert not [file for file in every if file.startswith(("job/planner/", "job/elastic/"))]
+        assert not [file for file in every if file.startswith(("job/planner/", "features/elastic/"))]

@@ -13,12 +13,12 @@ from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict, se
 from transformers import TrainerCallback
 
 from hf_decentral import AccumAdamW, DecentralizedPlugin
+from hf_decentral.features.rescue import fsdp_shards
+from hf_decentral.features.sharded.fsdp.files import load_sharded_adam_states
 from hf_decentral.job.checkpoint.commit import CheckpointWriter
 from hf_decentral.job.checkpoint.folder import MANIFEST, SHARDS
 from hf_decentral.optimizers.accum_adam import AccumAdam, TrainerAccumAdam
-from hf_decentral.plugin.fsdp.files import load_sharded_adam_states
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
-from hf_decentral.trainer.checkpoints.rescue import fsdp_shards
 from hf_decentral.trainer.optimizer import configure_and_announce_optimizer, describe_optimizer
 from hf_decentral.utils.log import warn_once
 from tests.fixtures.write_runs import SCRIPTS

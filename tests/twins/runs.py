@@ -18,8 +18,8 @@ from transformers import PrinterCallback, Trainer, TrainerCallback, TrainingArgu
 from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments
 from hf_decentral.sync.gossip.norms import RecentSteps
 from hf_decentral.sync.replicas.parameters import is_dtensor
-from tests.plugin.deepspeed import runs as zero
-from tests.plugin.fsdp import jobs
+from tests.features.sharded.deepspeed import runs as zero
+from tests.features.sharded.fsdp import jobs
 from tests.processes import run_cases
 from tests.twins.models import MODELS, TIED_MODELS, build_model, make_sample
 

@@ -13,8 +13,8 @@ from torch.distributed.fsdp import FSDPModule, FullyShardedDataParallel, MixedPr
 
 from hf_decentral import DecentralizedPlugin
 from hf_decentral.errors import ParameterError
-from tests.plugin.deepspeed.runs import assert_close
-from tests.plugin.fsdp import jobs
+from tests.features.sharded.deepspeed.runs import assert_close
+from tests.features.sharded.fsdp import jobs
 from tests.twins import models, runs
 from tests.versions import needs_fsdp_on_cpus
 

@@ -11,13 +11,13 @@ import torch
 from transformers import PrinterCallback, TrainerCallback
 
 from hf_decentral import AccumAdamW, DecentralizedTrainer, DecentralizedTrainingArguments
+from hf_decentral.features.report.start_line import list_nested_optimizers
 from hf_decentral.job.config import settings
 from hf_decentral.optimizers import accum_members
-from hf_decentral.plugin.report.start_line import list_nested_optimizers
 from tests.cells import both_parts
-from tests.job.elastic import hosts
-from tests.plugin.backends import jobs
-from tests.plugin.deepspeed import runs
+from tests.features.elastic import hosts
+from tests.features.sharded.backends import jobs
+from tests.features.sharded.deepspeed import runs
 from tests.twins import runs as twins
 from tests.versions import needs_fsdp_on_cpus
 

@@ -17,11 +17,11 @@ from torch.distributed.tensor import DTensor
 from torch.utils.data import ChainDataset, DataLoader
 
 from hf_decentral import DecentralizedError, DecentralizedPlugin, topology
-from hf_decentral.job.balance.device import uses_cuda_graphs
-from hf_decentral.job.checkpoint.rescue import RescueFolder
-from hf_decentral.job.elastic.lighthouse import serve_lighthouse
-from hf_decentral.plugin import balance
-from hf_decentral.plugin.report import finish_reports
+from hf_decentral.features.balance import plugin as balance
+from hf_decentral.features.balance.device import uses_cuda_graphs
+from hf_decentral.features.elastic.lighthouse import serve_lighthouse
+from hf_decentral.features.report import finish_reports
+from hf_decentral.job.checkpoint.launcher_files import RescueFolder
 from hf_decentral.script_patches.flags import DecentralFlagExtractor
 from hf_decentral.script_patches.patches import ScriptPatches
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
@@ -41,9 +41,9 @@ from hf_decentral.utils.combinations import (
 )
 from hf_decentral.utils.launched import FOLDER_VARIABLE
 from hf_decentral.utils.patching import Overlay
-from tests.job.balance.fallbacks import record_fallback_warnings
+from tests.features.balance.fallbacks import record_fallback_warnings
+from tests.features.sharded.backends.behaviours import EXCEPTIONS
 from tests.matrix import CELLS, DDP, LOOP, PAGE, TRAINER, UNMODIFIED, find_conflict, update_tables
-from tests.plugin.backends.behaviours import EXCEPTIONS
 from tests.processes import run_cases
 from tests.sharding import take_processors_for_accelerators
 from tests.skips import needs_older_python
@@ -293,7 +293,7 @@ def test_a_run_does_what_the_table_says(outcomes, name):
         assert first["rows"] == BATCH  # half of each of two steps
     if SAVE_ON_LOSS in cell and DDP in cell:
         assert first["status"] is None  # its checkpoints are its own
-    elif SAVE_ON_LOSS in cell and ELASTIC in cell:  # tests/job/elastic takes the majority away
+    elif SAVE_ON_LOSS in cell and ELASTIC in cell:  # tests/features/elastic takes the majority away
         assert first["saves_alone"]
     elif SAVE_ON_LOSS in cell:  # tests/launch kills machines
         assert first["status"].is_ready == (not reason)
@@ -304,7 +304,9 @@ def test_every_row_has_a_case():
     rows = {(feature, other) for feature, others in (REFUSED | FALLS_BACK).items() for other in others}
     # The tests of DeepSpeed and of the backends reach the other rows.
     elsewhere = {*EXCEPTIONS.values(), *((ZERO, other) for other in REFUSED[ZERO])}
-    elsewhere.add((FSDP2, "an unsharded optimizer's checkpoint"))  # in tests/plugin/fsdp/test_nodes.py
+    elsewhere.add(
+        (FSDP2, "an unsharded optimizer's checkpoint")
+    )  # in tests/features/sharded/fsdp/test_nodes.py
     assert {row for *_, row in CASES.values() if row} | elsewhere == rows
 
 

@@ -34,9 +34,9 @@ from hf_decentral.utils.method_wrappers import (
     install_wrappers,
 )
 from tests.declarations import load_declarations
-from tests.job.elastic import hosts
+from tests.features.elastic import hosts
+from tests.features.sharded.fsdp import jobs
 from tests.plugin import loops
-from tests.plugin.fsdp import jobs
 from tests.processes import run
 from tests.style.sources import INSIDE, places
 from tests.trainer import runs
@@ -189,7 +189,7 @@ def count_balanced_passes(called, folder):
 
 
 def use_trl(called, folder):
-    from tests.trainer.trl_trainers import make_data, make_trainer
+    from tests.features.trl.trainers import make_data, make_trainer
 
     trainer = make_trainer(folder, "GRPO", "equal", max_steps=1, data=make_data("GRPO", 8))
     with patch_class(called, trainer):
@@ -315,7 +315,7 @@ def test_a_later_patch_of_the_class_runs_inside_every_wrapper(workers, tmp_path)
         (layer.name, name)
         for layer, name in load_declarations()
         if not (isinstance(layer, AcceleratorLayer) and name in REPLACED)
-        if layer.name != "DEEPSPEED"  # tests/plugin/deepspeed/test_nodes.py checks these
+        if layer.name != "DEEPSPEED"  # tests/features/sharded/deepspeed/test_nodes.py checks these
     }
     sharded = run(4, use_sharded_workers, str(tmp_path / "sharded"))[0]
     assert expected - workers[0]["called"] - elastic - sharded == NEVER_CALLING

@@ -10,7 +10,7 @@ import torch
 from transformers import LlamaConfig, LlamaForCausalLM, set_seed
 
 from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments
-from tests.plugin.deepspeed.runs import SIZES, make_samples, read_weights
+from tests.features.sharded.deepspeed.runs import SIZES, make_samples, read_weights
 
 FOLDER, HOSTS = sys.argv[1:]
 

@@ -12,7 +12,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.testing import assert_close
 
 from hf_decentral import QuantizedAllReduce
-from hf_decentral.job.balance.collectives import CollectiveWatch
+from hf_decentral.features.balance.collectives import CollectiveWatch
 from hf_decentral.sync.transport.frames import FrameExchange
 from hf_decentral.sync.transport.small_collectives import shorten_small_collectives
 

@@ -6,9 +6,9 @@ import sys
 import torch
 
 from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments
-from tests.plugin.backends.jobs import read_weights
-from tests.plugin.deepspeed.runs import make_samples
-from tests.plugin.fsdp.jobs import build_model
+from tests.features.sharded.backends.jobs import read_weights
+from tests.features.sharded.deepspeed.runs import make_samples
+from tests.features.sharded.fsdp.jobs import build_model
 
 
 def train(checkpoint=None):

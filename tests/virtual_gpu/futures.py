@@ -13,7 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.testing import assert_close
 
 from hf_decentral import DecentralizedPlugin
-from hf_decentral.job.elastic.all_reduce import _GradientHooks
+from hf_decentral.features.elastic.all_reduce import _GradientHooks
 from hf_decentral.sync.allreduce.reducer.wrapper import restore_torch_reducer
 from hf_decentral.sync.replicas.ddp import comm_hook
 from hf_decentral.tools.bench import variants

@@ -12,7 +12,7 @@ from torch import nn
 from transformers import PrinterCallback, TrainerCallback
 
 from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments
-from tests.plugin.deepspeed.runs import make_config, start_again
+from tests.features.sharded.deepspeed.runs import make_config, start_again
 from tests.virtual_gpu import events
 
 METHODS = {

@@ -15,8 +15,8 @@ from transformers import TrainerCallback
 
 from benchmarks.simulated_all_reduce import simulate_collectives
 from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments, QuantizedAllReduce
-from hf_decentral.job.elastic.gradient_mean import GradientAverager, ScalarsSentWithGradients
-from hf_decentral.job.elastic.group import HostGroup
+from hf_decentral.features.elastic.gradient_mean import GradientAverager, ScalarsSentWithGradients
+from hf_decentral.features.elastic.group import HostGroup
 from hf_decentral.sync.allreduce.low_bit_rule import RunConditions
 from hf_decentral.sync.allreduce.reduction import QuantizedReducer
 from hf_decentral.sync.allreduce.small_models import ChunkOptions

@@ -69,7 +69,7 @@ def train_with_loop(model, settings):
 @patch("hf_decentral.sync.gossip.stream.rule._MAX_CHUNK_ELEMENTS", 1 << 11)
 @patch("hf_decentral.sync.gossip.stream.catch_up._ROUND_BYTES", 1 << 13)
 @patch("hf_decentral.sync.gossip.decisions._SAMPLED_ELEMENTS", 1 << 7)
-@patch("hf_decentral.sync.gossip.ddp_node.slices._BROADCAST_BYTES", 1 << 15)
+@patch("hf_decentral.features.nodes.slices._BROADCAST_BYTES", 1 << 15)
 @patch("hf_decentral.sync.transport.link_test._MAX_BYTES", 1 << 15)
 @patch("hf_decentral.optimizers.accum_sliced._GPU_BATCH", 1 << 14)
 @patch.dict("hf_decentral.optimizers.accum_members.MAX_ELEMENTS", cuda=1 << 10)

@@ -13,12 +13,12 @@ import torch.distributed as dist
 from transformers import TrainerCallback
 
 from hf_decentral.errors import LaunchError
-from hf_decentral.plugin.deepspeed.partition import Shard
+from hf_decentral.features.sharded.deepspeed.partition import Shard
 from hf_decentral.sync.allreduce.reduction import QuantizedReducer
 from hf_decentral.sync.transport import ProcessTransport, groups
 from hf_decentral.sync.transport.collectives import CollectivePipeline
 from hf_decentral.sync.transport.pinned import PinnedTensor
-from tests.plugin.deepspeed.runs import OFFLOAD
+from tests.features.sharded.deepspeed.runs import OFFLOAD
 from tests.virtual_gpu import events
 from tests.virtual_gpu.libraries import connect, open_trainer
 

@@ -3,7 +3,7 @@
 import sys
 from functools import partial
 
-from tests.job.balance.lengths.scripts import Script, assert_same_run, make_texts, train
+from tests.features.balance.lengths.scripts import Script, assert_same_run, make_texts, train
 from tests.virtual_gpu.install import CARD
 
 

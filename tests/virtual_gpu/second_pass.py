@@ -7,7 +7,7 @@ from accelerate import Accelerator
 from torch.utils.data import DataLoader
 
 from hf_decentral import DecentralizedPlugin
-from hf_decentral.job.balance.device import uses_cuda_graphs
+from hf_decentral.features.balance.device import uses_cuda_graphs
 from tests.virtual_gpu.install import CARD
 
 

@@ -14,7 +14,7 @@ from torch.nn.parallel import DistributedDataParallel
 from transformers import TrainerCallback
 
 from hf_decentral import decentralize, gossip
-from hf_decentral.job.checkpoint.rescue import RescueFolder
+from hf_decentral.job.checkpoint.launcher_files import RescueFolder
 from hf_decentral.sync.gossip import stopping
 from hf_decentral.sync.transport import routes
 from hf_decentral.sync.transport.collectives import CollectiveKind, CollectivePipeline, CollectiveRequest

@@ -12,7 +12,7 @@ from hf_decentral.job.planner.job import Job
 from hf_decentral.job.planner.measured import read_cluster_file
 from hf_decentral.optimizers.accum_adam import AccumAdam
 from hf_decentral.sync.handlers.state import RunState
-from hf_decentral.sync.transport.tunnel import is_tunnelled
+from hf_decentral.sync.transport.forwarded_ports import is_tunnelled
 
 
 def read_job(path: Path, state: RunState, hosts: Sequence[int], model_bytes: int) -> Job:

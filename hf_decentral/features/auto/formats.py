@@ -18,12 +18,12 @@ from hf_decentral.features.auto.engine import Candidate, Job, describe_step
 from hf_decentral.features.auto.lookout import Lookout, Rows
 from hf_decentral.features.auto.rule import Chooser
 from hf_decentral.job.config.strategy import ALLREDUCE
+from hf_decentral.job.planner.ranking import SAME_LOSS_RATIO, Choice
+from hf_decentral.job.planner.step_ratios import Training, estimate_format_ratio
 from hf_decentral.sync.allreduce.low_bit_rule import LACK_OF_DISK, RunConditions
 from hf_decentral.sync.allreduce.mean import HostMean
 from hf_decentral.sync.allreduce.reduction import QuantizedReducer
 from hf_decentral.sync.allreduce.residuals import fits_host_memory, get_residual_itemsize
-from hf_decentral.sync.chooser.ranking import SAME_LOSS_RATIO, Choice
-from hf_decentral.sync.chooser.step_ratios import Training, estimate_format_ratio
 from hf_decentral.sync.codecs.gradients import formats
 from hf_decentral.sync.codecs.gradients.adapters import find_adapter_rank
 from hf_decentral.sync.codecs.gradients.tiles import (

@@ -12,21 +12,20 @@ from torch.optim import Optimizer
 
 from hf_decentral import topology as topologies
 from hf_decentral.features.auto.engine import Candidate
-from hf_decentral.job.planner import stream
+from hf_decentral.job.planner import step_ratios, stream
 from hf_decentral.job.planner.job import count_gossip_copies
 from hf_decentral.job.planner.planning import USUAL_TOPOLOGY
 from hf_decentral.optimizers.accum_adam import AccumAdam
 from hf_decentral.sync.allreduce.buckets import get_trainable_shapes
 from hf_decentral.sync.allreduce.low_bit_rule import find_unmeasured_feature
-from hf_decentral.sync.chooser import step_ratios
 from hf_decentral.sync.codecs.gradients import formats
 from hf_decentral.sync.codecs.gradients.adapters import find_adapter_rank
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.handlers.state import RunState
 from hf_decentral.sync.replicas.parameters import get_trainable_shards
+from hf_decentral.sync.transport.forwarded_ports import is_tunnelled
 from hf_decentral.sync.transport.pinned import has_free_host_memory, read_spare_bytes
 from hf_decentral.sync.transport.processes import compute_ring_traffic_factor
-from hf_decentral.sync.transport.tunnel import is_tunnelled
 from hf_decentral.topology.base import Topology
 from hf_decentral.topology.traffic import count_mean_model_copies_sent
 

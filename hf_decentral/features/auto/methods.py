@@ -18,14 +18,16 @@ from torch import nn
 from torch._compile import _disable_dynamo
 from torch.nn.parallel import DistributedDataParallel
 
+from hf_decentral.features.auto import checkpoints as choices
 from hf_decentral.features.auto.engine import Candidate, Job
 from hf_decentral.features.auto.formats import FormatChooser, Gradients
 from hf_decentral.features.auto.lookout import Rows
 from hf_decentral.features.auto.rule import Chooser
-from hf_decentral.job.checkpoint import choices, switch
+from hf_decentral.job.checkpoint import switch
 from hf_decentral.job.checkpoint.clipping import measure_headroom
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.job.config.strategy import ALLREDUCE, AUTO, is_auto_topology
+from hf_decentral.job.planner.ranking import Choice
 from hf_decentral.optimizers import conversion
 from hf_decentral.plugin.backend import make_stock_settings
 from hf_decentral.plugin.lifecycle import RunLifecycle
@@ -36,7 +38,6 @@ from hf_decentral.sync.allreduce.look_ahead import is_adam
 from hf_decentral.sync.allreduce.low_bit_rule import RunConditions, are_known_optimizers, find_gradient_edits
 from hf_decentral.sync.allreduce.reducer.owners import find_synchronizer
 from hf_decentral.sync.allreduce.reducer.wrapper import name_feature_of_torch_reducer
-from hf_decentral.sync.chooser.ranking import Choice
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
 from hf_decentral.sync.handlers.base import SyncHandler

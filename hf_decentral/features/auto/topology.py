@@ -36,7 +36,7 @@ from hf_decentral.job.config.settings import Settings
 from hf_decentral.job.config.strategy import ALLREDUCE, AUTO, is_auto_topology, replace_auto_topology
 from hf_decentral.job.planner.candidates import AVERAGINGS, TOPOLOGIES
 from hf_decentral.job.planner.planning import recommend_gossip, recommend_strategy
-from hf_decentral.sync.chooser.ranking import SAME_LOSS_RATIO, Choice
+from hf_decentral.job.planner.ranking import SAME_LOSS_RATIO, Choice
 from hf_decentral.sync.codecs.gradients.formats import PLAIN
 from hf_decentral.sync.gossip.attach import restore_plan, switch_topology
 from hf_decentral.sync.gossip.averaging import is_stream

@@ -25,7 +25,7 @@ import torch.distributed as dist
 from accelerate import Accelerator
 
 from hf_decentral.errors import CheckpointError, PeerLost
-from hf_decentral.job.checkpoint.rescue import CALL_VARIABLE, RESUME_VARIABLE
+from hf_decentral.job.checkpoint.launcher_files import CALL_VARIABLE, RESUME_VARIABLE
 from hf_decentral.job.checkpoint.signals import DeferredSignalHandler, shield_loader_workers_from_signals
 from hf_decentral.sync.gossip import last_round, stopping
 from hf_decentral.sync.transport import messages

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from hf_decentral.errors import CheckpointError
 from hf_decentral.job.checkpoint.folder import has_manifest
-from hf_decentral.job.checkpoint.rescue import RESUME_VARIABLE
+from hf_decentral.job.checkpoint.launcher_files import RESUME_VARIABLE
 from hf_decentral.job.checkpoint.skipped import SKIPPED_FOLDER
 from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install_wrappers, wraps_method
 

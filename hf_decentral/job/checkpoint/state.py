@@ -45,8 +45,8 @@ from hf_decentral.job.checkpoint.folder import (
     read_manifest,
     run_on_all_ranks,
 )
+from hf_decentral.job.checkpoint.launcher_files import report_loop_checkpoint
 from hf_decentral.job.checkpoint.progress import read_stock_progress
-from hf_decentral.job.checkpoint.rescue import report_loop_checkpoint
 from hf_decentral.job.checkpoint.shards import clone_step_counts, read_state
 from hf_decentral.job.checkpoint.skipped import check_format_versions, set_aside_skipped_checkpoints
 from hf_decentral.job.checkpoint.snapshot import State

@@ -12,7 +12,8 @@ from accelerate import Accelerator
 from torch import nn
 
 from hf_decentral.errors import CheckpointError
-from hf_decentral.job.checkpoint import choices, deduplication, edits
+from hf_decentral.features.auto import checkpoints as choices
+from hf_decentral.job.checkpoint import deduplication, edits
 from hf_decentral.job.checkpoint.commit import CheckpointWriter
 from hf_decentral.job.checkpoint.disks import Gather
 from hf_decentral.job.checkpoint.folder import (
@@ -113,7 +114,7 @@ def write_worker_file(plugin: CheckpointablePlugin, writer: CheckpointWriter, st
     rank = plugin.accelerator.process_index
     deduplication.narrow_stream_storages(state)
     if plugin.handler.node is not None:
-        from hf_decentral.job.checkpoint.nodes import drop_common_state
+        from hf_decentral.features.nodes.checkpoints import drop_common_state
 
         state = drop_common_state(state, plugin.accelerator, plugin.handler.node)
     # A Trainer's writer has written its stock files by now, so its own file can refer to them.
@@ -141,7 +142,7 @@ def collect_residuals(plugin: CheckpointablePlugin) -> list[State]:
 
 def read_worker_file(plugin: CheckpointablePlugin, folder: Path) -> State:
     """Return the saved state that this worker resumes from, on the CPU."""
-    from hf_decentral.job.checkpoint.nodes import add_common_state
+    from hf_decentral.features.nodes.checkpoints import add_common_state
 
     # The file is memory-mapped only if loading copies its tensors. A mapped tensor that the optimizer kept
     # would keep a deleted checkpoint on the disk.
@@ -456,7 +457,7 @@ def _restore_shared_model(plugin: CheckpointablePlugin, folder: Path, state: Sta
 
 def _join_replicas_of_node(plugin: CheckpointablePlugin, folder: Path, state: State) -> None:
     """Make ``state`` equal on the processes of a node that is now one worker, and say so. Collective."""
-    from hf_decentral.job.checkpoint.nodes import join_replicas
+    from hf_decentral.features.nodes.checkpoints import join_replicas
 
     node = plugin.handler.node
     if node is not None:

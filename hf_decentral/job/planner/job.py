@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from hf_decentral.job.config.strategy import ALLREDUCE
+from hf_decentral.job.planner import step_ratios
 from hf_decentral.job.planner.adapters import find_rank
 from hf_decentral.job.planner.assumed import count_workers_per_host, resize_cluster
 from hf_decentral.job.planner.candidates import get_parameter_dtype
@@ -16,7 +17,6 @@ from hf_decentral.job.planner.measured import ClusterProfile
 from hf_decentral.job.planner.prices import find_given_ratio
 from hf_decentral.job.planner.stream import find_schedule
 from hf_decentral.job.planner.units import parse_bit_rate
-from hf_decentral.sync.chooser import step_ratios
 from hf_decentral.sync.codecs.gradients.formats import PLAIN, SPLIT, SPLIT_BYTES_PER_ELEMENT
 from hf_decentral.sync.gossip.averaging import is_stream
 

@@ -23,10 +23,10 @@ from hf_decentral.job.planner.job import Job
 from hf_decentral.job.planner.measured import ClusterProfile
 from hf_decentral.job.planner.predict import Prediction, predict_candidate_performance
 from hf_decentral.job.planner.prices import GOSSIP, find_given_ratio, validate_steps_to_loss_ratios
+from hf_decentral.job.planner.ranking import Cost, choose_method, rank_methods
 from hf_decentral.job.planner.scaling import ScalingPoint
 from hf_decentral.job.planner.stream_costs import derive_conditions
 from hf_decentral.job.planner.units import format_number
-from hf_decentral.sync.chooser.ranking import Cost, choose_method, rank_methods
 from hf_decentral.sync.codecs.gradients.formats import (
     AUTO_CHOICES,
     AUTO_FORMAT,

@@ -1,4 +1,4 @@
-"""Read the step ratios that users give with ``--prices``, in place of those of ``sync/chooser/table.py``."""
+"""Read the step ratios that users give with ``--prices``, in place of those of ``ratio_table.py``."""
 
 from __future__ import annotations
 

@@ -22,7 +22,7 @@ from hf_decentral.job.planner.planning import (
     pick_best_prediction,
 )
 from hf_decentral.job.planner.predict import Prediction, predict_step_time, shift_profile_by_uncertainty
-from hf_decentral.sync.chooser.ranking import TIE_RATIO
+from hf_decentral.job.planner.ranking import TIE_RATIO
 from hf_decentral.sync.codecs.gradients.formats import PLAIN
 
 ASSUMED_STEPS = 10_000

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
-from hf_decentral.job.elastic.config import is_majority
+from hf_decentral.features.elastic.config import is_majority
 from hf_decentral.launch import messages
 from hf_decentral.launch.cluster.bandwidth import BandwidthTest
 from hf_decentral.launch.cluster.probe import ProbeTarget, may_probe, probe_links

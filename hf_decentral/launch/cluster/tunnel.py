@@ -1,8 +1,8 @@
 """Make the loopback ports of all machines one space, by OpenSSH's forwards. Runs on the first machine.
 
 A port of the first machine is forwarded from each other one (``ssh -R``). A port of another machine is
-forwarded from the first (``ssh -L``), and that again from the rest. ``sync/transport/tunnel.py`` asks for
-them.
+forwarded from the first (``ssh -L``), and that again from the rest. ``sync/transport/forwarded_ports.py``
+asks for them.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ import sys
 from contextlib import closing
 
 from hf_decentral.errors import LaunchError
-from hf_decentral.job.checkpoint.rescue import CALL_VARIABLE, RESUME_VARIABLE
+from hf_decentral.job.checkpoint.launcher_files import CALL_VARIABLE, RESUME_VARIABLE
 from hf_decentral.launch import commands, config_file, settings
 from hf_decentral.launch.job.collect import Problems
 from hf_decentral.launch.job.follow import RunFollower

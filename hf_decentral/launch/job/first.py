@@ -10,7 +10,7 @@ from contextlib import ExitStack, closing
 from dataclasses import replace
 
 from hf_decentral.errors import DecentralizedError, LaunchError
-from hf_decentral.job.elastic import lighthouse
+from hf_decentral.features.elastic import lighthouse
 from hf_decentral.launch import addresses, commands
 from hf_decentral.launch.cluster import rendezvous, route
 from hf_decentral.launch.cluster.admission import MachineAdmitter

@@ -42,7 +42,7 @@ class MachineLauncher:
             me = self._me
             preset = [me.nccl_address] if me.address and me.nccl_address else []
             return ProbeServer(me.id, me.address, *preset)
-        from hf_decentral.sync.transport.tunnel import open_forwarded  # imports torch
+        from hf_decentral.sync.transport.forwarded_ports import open_forwarded  # imports torch
 
         def listen() -> tuple[ProbeServer, int]:
             server = ProbeServer(self._me.id, LOOPBACK)

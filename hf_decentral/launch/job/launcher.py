@@ -10,7 +10,7 @@ from contextlib import ExitStack, closing
 from dataclasses import replace
 
 from hf_decentral.errors import LaunchError
-from hf_decentral.job.elastic.lighthouse import require_torchft
+from hf_decentral.features.elastic.lighthouse import require_torchft
 from hf_decentral.launch import addresses
 from hf_decentral.launch.guard import RUN_LOCK_VARIABLE
 from hf_decentral.launch.job.detached import DetachedTraining

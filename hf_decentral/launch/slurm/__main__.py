@@ -28,7 +28,7 @@ def _read_requeue_limit() -> int:
 
 def train(arguments: Sequence[str]) -> None:
     """Run ``accelerate launch`` with these arguments on each node of the job."""
-    from hf_decentral.job.checkpoint.rescue import CALL_VARIABLE, RESUME_VARIABLE
+    from hf_decentral.job.checkpoint.launcher_files import CALL_VARIABLE, RESUME_VARIABLE
 
     job = SlurmJob.from_environment()
     limit = _read_requeue_limit()

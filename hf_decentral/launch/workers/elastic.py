@@ -6,7 +6,7 @@ import signal
 from collections.abc import Callable
 from pathlib import Path
 
-from hf_decentral.job.elastic.config import RUN_FINISHED_FILE, RUN_STARTED_FILE
+from hf_decentral.features.elastic.config import RUN_FINISHED_FILE, RUN_STARTED_FILE
 from hf_decentral.launch.cluster.session import LauncherSession
 from hf_decentral.launch.messages import (
     MachineDoneNotice,

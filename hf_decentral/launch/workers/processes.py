@@ -22,7 +22,7 @@ from pathlib import Path
 
 import psutil
 
-from hf_decentral.job.checkpoint.rescue import is_running
+from hf_decentral.job.checkpoint.launcher_files import is_running
 from hf_decentral.launch import guard
 from hf_decentral.script_patches.failure import CONSEQUENCE_FILE, PERMANENT_FILE
 from hf_decentral.utils.launched import FOLDER_VARIABLE

@@ -1,8 +1,8 @@
 """Choose the seed of Python's ``random`` for a launch under ``same_batch``.
 
 Scripts draw the names of their folders from it. So a new run gets a new seed, and a resume gets that of its
-checkpoint. Where only the script knows that it resumes, ``script_patches/single_gpu/resuming.py`` corrects
-the choice.
+checkpoint. Where only the script knows that it resumes, ``features/same_batch/single_gpu/resuming.py``
+corrects the choice.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ import secrets
 from collections.abc import Mapping
 from pathlib import Path
 
+from hf_decentral.job.checkpoint.launcher_files import RESUME_VARIABLE
 from hf_decentral.job.checkpoint.position import read_position
-from hf_decentral.job.checkpoint.rescue import RESUME_VARIABLE
 from hf_decentral.launch.options import LaunchOptions
 from hf_decentral.launch.sync.upload.inputs import find_checkpoints_to_resume, read_time_of_save
 from hf_decentral.utils.launched import RANDOM_SEED_VARIABLE

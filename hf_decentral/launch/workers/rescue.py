@@ -12,7 +12,7 @@ from pathlib import Path
 
 from hf_decentral.job.checkpoint.commit import CheckpointWriter, move_staged_checkpoint_into_place
 from hf_decentral.job.checkpoint.folder import read_manifest
-from hf_decentral.job.checkpoint.rescue import (
+from hf_decentral.job.checkpoint.launcher_files import (
     CALL_VARIABLE,
     RESUME_VARIABLE,
     RescueFolder,
@@ -36,7 +36,7 @@ _REPEATED_VARIABLES = ("DECENTRAL_", "CUDA_VISIBLE_DEVICES", "GLOO_SOCKET_IFNAME
 
 
 class LocalRescue:
-    """The launcher's side of :mod:`hf_decentral.job.checkpoint.rescue`, for newly started workers."""
+    """The launcher's side of :mod:`hf_decentral.job.checkpoint.launcher_files`, for newly started workers."""
 
     def __init__(self, folder: str, kill_workers: Callable[[], None], machine_id: str = "") -> None:
         self._kill_workers = kill_workers

@@ -40,9 +40,9 @@ from torch.autograd import Variable
 from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral.errors import ParameterError, out_of_range_error
+from hf_decentral.features.sharded.fsdp.buffer import FsdpBuffer
 from hf_decentral.sync.allreduce.buckets import count_trainable_elements, get_trainable_shapes
 from hf_decentral.sync.allreduce.ddp_messages import UsedParametersGroup, broadcast_buffers_early
-from hf_decentral.sync.allreduce.fsdp_buffer import FsdpBuffer
 from hf_decentral.sync.allreduce.mean import HostMean, add_across_devices, split_by_parameter
 from hf_decentral.sync.allreduce.reducer.owners import find_synchronizer
 from hf_decentral.sync.codecs.gradients.formats import AUTO_FORMAT, SPLIT, build_format, count_messages

@@ -1,6 +1,6 @@
 """The one object between those who have gradients and the wire.
 
-DDP's hook, FSDP2's hook (hooks.py), a lighthouse's hooks (job/elastic/gradient_mean.py)
+DDP's hook, FSDP2's hook (hooks.py), a lighthouse's hooks (features/elastic/gradient_mean.py)
     |   plan once; in each step begin, submit as gradients arrive, wait, finish_step
 HostMean    which chunks are ready; the format; residuals and their checkpoints. ``auto`` observes it.
     |   for each chunk a generator of collectives (reduction.py)
@@ -23,6 +23,7 @@ from torch.optim import Optimizer
 
 from hf_decentral.errors import SettingsError
 from hf_decentral.features import load_feature
+from hf_decentral.job.planner.ranking import Choice
 from hf_decentral.migrations.tensors import split_buffer_residual
 from hf_decentral.sync.allreduce.low_bit_rule import (
     MASKS,
@@ -35,7 +36,6 @@ from hf_decentral.sync.allreduce.reduction import QuantizedReducer, get_param_na
 from hf_decentral.sync.allreduce.residuals import fits_host_memory, get_residual_itemsize
 from hf_decentral.sync.allreduce.small_models import ChunkOptions
 from hf_decentral.sync.allreduce.solver_handles import create_solver_handles
-from hf_decentral.sync.chooser.ranking import Choice
 from hf_decentral.sync.codecs.gradients import formats
 from hf_decentral.sync.codecs.gradients.adapters import find_adapter_rank
 from hf_decentral.sync.codecs.gradients.tiles import GradientChunk, Shapes, TileFormat

@@ -13,7 +13,7 @@ import torch.distributed as dist
 from torch import nn
 from torch._C._distributed_c10d import PrefixStore, Store
 
-from hf_decentral.sync.chooser.ranking import Choice
+from hf_decentral.job.planner.ranking import Choice
 from hf_decentral.sync.codecs.gradients.formats import PLAIN, are_betas_tested_below_4_bits
 from hf_decentral.sync.replicas.machines import get_machine_names
 from hf_decentral.sync.transport.link_test import LinkBandwidth

@@ -21,7 +21,7 @@ from hf_decentral.sync.transport.script_totals import script_collectives
 from hf_decentral.sync.transport.stopwatch import pause_step_timers
 
 if TYPE_CHECKING:
-    from hf_decentral.sync.handlers.job_clock import JobClock
+    from hf_decentral.features.report.job_clock import JobClock
 
 _RECENT_STEPS = 256
 

@@ -19,6 +19,7 @@ from weakref import WeakKeyDictionary, ref
 import torch
 import torch.distributed as dist
 
+from hf_decentral.sync.transport.forwarded_ports import is_tunnelled
 from hf_decentral.sync.transport.layout import (
     ShardLayout,
     create_group,
@@ -35,7 +36,6 @@ from hf_decentral.sync.transport.routes import (
     get_distant_gloo_group,
     get_staged_backend,
 )
-from hf_decentral.sync.transport.tunnel import is_tunnelled
 from hf_decentral.utils import network
 
 if TYPE_CHECKING:

@@ -13,9 +13,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from hf_decentral.features.same_batch.single_gpu.services import HubPatches
 from hf_decentral.script_patches.deferred import call_after_import
 from hf_decentral.script_patches.methods import Method, replace_function, replace_method
-from hf_decentral.script_patches.single_gpu.services import HubPatches
 from hf_decentral.utils.log import print_notice_once
 from hf_decentral.utils.method_wrappers import AcceleratorLayer, TrainerLayer, install_wrappers, wraps_method
 

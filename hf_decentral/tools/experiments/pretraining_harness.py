@@ -18,7 +18,7 @@ from accelerate import PartialState
 from accelerate.utils import InitProcessGroupKwargs, ProjectConfiguration
 
 from hf_decentral.errors import LeftBehind, SettingsError, out_of_range_error
-from hf_decentral.job.checkpoint.rescue import RESUME_VARIABLE
+from hf_decentral.job.checkpoint.launcher_files import RESUME_VARIABLE
 from hf_decentral.job.config.settings import get_settings_from_flags
 from hf_decentral.plugin.devices import should_use_cpu
 from hf_decentral.plugin.plugin import DecentralizedPlugin

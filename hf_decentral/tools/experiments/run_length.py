@@ -14,8 +14,8 @@ if TYPE_CHECKING:
     from torch.optim import Optimizer
     from torch.optim.lr_scheduler import LambdaLR
 
-    from hf_decentral.plugin.meter import ThroughputMeter
     from hf_decentral.plugin.plugin import DecentralizedPlugin
+    from hf_decentral.tools.experiments.meter import ThroughputMeter
 
 
 class TrainingDuration:

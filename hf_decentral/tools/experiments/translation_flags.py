@@ -12,11 +12,11 @@ from typing import Any
 from transformers.utils.import_utils import is_torch_tf32_available
 
 from hf_decentral.errors import DecentralizedError, SettingsError
+from hf_decentral.features.elastic.plugin import make_unsupported_error
 from hf_decentral.job.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
-from hf_decentral.job.checkpoint.rescue import RESUME_VARIABLE
+from hf_decentral.job.checkpoint.launcher_files import RESUME_VARIABLE
 from hf_decentral.job.config.options import option
 from hf_decentral.plugin.devices import should_use_cpu
-from hf_decentral.plugin.elastic import make_unsupported_error
 from hf_decentral.sync.transport.messages import gather
 from hf_decentral.tools.experiments import kept_flags, script_process, step_timing
 from hf_decentral.tools.experiments.recipe import (

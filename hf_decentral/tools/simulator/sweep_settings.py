@@ -28,7 +28,7 @@ from hf_decentral.job.config.options import option
 from hf_decentral.job.config.strategy import ALLREDUCE
 from hf_decentral.optimizers import algorithms
 from hf_decentral.tools.simulator import problems
-from hf_decentral.topology.report import is_independent_of_host_layout
+from hf_decentral.tools.topologies.report import is_independent_of_host_layout
 from hf_decentral.utils.names import split_outside_parentheses
 
 if TYPE_CHECKING:

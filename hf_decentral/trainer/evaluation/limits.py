@@ -10,7 +10,7 @@ import torch
 from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard
 from torch import Tensor, nn
 
-from hf_decentral.job.balance.heads import is_method_defined_in
+from hf_decentral.features.balance.heads import is_method_defined_in
 from hf_decentral.sync.replicas.checksums import compute_tensor_checksum, list_plain_tensors
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.own_code import find_custom_callback, find_custom_layer, join_models

@@ -18,7 +18,12 @@ from accelerate.data_loader import DataLoaderDispatcher
 from accelerate.utils import honor_type
 from torch import Tensor
 
-from hf_decentral.job.balance.heads import STOCK, is_defined_in, is_method_defined_in
+from hf_decentral.features.balance.heads import STOCK, is_defined_in, is_method_defined_in
+from hf_decentral.features.comparison.stored_data import (
+    MixedSamplesError,
+    check_shares_fit_together,
+    describe_samples,
+)
 from hf_decentral.sync.replicas.machines import get_machine
 from hf_decentral.trainer import data
 from hf_decentral.trainer.evaluation.limits import (
@@ -36,11 +41,6 @@ from hf_decentral.trainer.evaluation.rounds import (
     get_main_input,
     list_leaves,
 )
-from hf_decentral.trainer.evaluation.stored_data import (
-    MixedSamplesError,
-    check_shares_fit_together,
-    describe_samples,
-)
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.utils.patching import temporarily_set_attributes
 
@@ -57,7 +57,7 @@ def run_evaluation_loop(
         return _evaluate_as_ddp(trainer, loop, dataloader)
     if trainer.plugin.processes == 1:
         return loop(dataloader)
-    from hf_decentral.trainer.evaluation.same_batch import evaluate_as_one_process, find_unsharded_loader
+    from hf_decentral.features.same_batch.evaluation import evaluate_as_one_process, find_unsharded_loader
 
     unsharded = find_unsharded_loader(trainer, dataloader, _has_stock_gather(trainer))
     if unsharded is None:
@@ -90,7 +90,7 @@ def _evaluate_as_ddp(trainer: PluginTrainer, loop: Callable[[Any], Any], dataloa
             except MixedSamplesError:
                 # An error would lose a model that the script has yet to save, so each worker reads all of
                 # its own copy.
-                from hf_decentral.trainer.evaluation.same_batch import evaluate_own_copy
+                from hf_decentral.features.same_batch.evaluation import evaluate_own_copy
 
                 output = evaluate_own_copy(trainer, loop, dataloader)
                 if output is None:

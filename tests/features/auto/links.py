@@ -9,7 +9,8 @@ from hf_decentral.features.auto import formats, rule, topology, watch
 from hf_decentral.features.auto.first_steps import StepTimingTrial
 from hf_decentral.features.auto.lookout import Lookout
 from hf_decentral.features.auto.methods import MethodSwitch
-from hf_decentral.plugin import lifecycle, sharding_choice
+from hf_decentral.features.sharded import auto_choice as sharding_choice
+from hf_decentral.plugin import lifecycle
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.transport.link_test import LinkBandwidth
 

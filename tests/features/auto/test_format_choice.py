@@ -16,10 +16,10 @@ from hf_decentral.errors import PeerLost, SettingsError
 from hf_decentral.features.auto.rule import Chooser
 from hf_decentral.job.checkpoint.folder import read_manifest
 from hf_decentral.job.config.sources import resolve_settings
-from hf_decentral.sync.chooser.ranking import Cost, choose_method
+from hf_decentral.job.planner.ranking import Cost, choose_method
 from tests.features.auto.links import measured_link
-from tests.job.elastic import hosts as elastic_hosts
-from tests.job.elastic.launched import as_launched, meet
+from tests.features.elastic import hosts as elastic_hosts
+from tests.features.elastic.launched import as_launched, meet
 from tests.plugin import loops
 from tests.plugin.wide_models import SWITCH, continued, wide_mlp
 from tests.processes import run

@@ -16,7 +16,7 @@ from transformers import EarlyStoppingCallback, Trainer, TrainerCallback
 
 from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments
 from hf_decentral.errors import CheckpointError
-from hf_decentral.plugin.report.auto_lines import describe_choice
+from hf_decentral.features.report.auto_lines import describe_choice
 from hf_decentral.script_patches.loop import UnmodifiedScriptPlugin
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.transport.script_totals import script_collectives

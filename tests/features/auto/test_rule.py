@@ -14,8 +14,8 @@ from hf_decentral.features.auto import rule
 from hf_decentral.features.auto.engine import Candidate, Job
 from hf_decentral.features.auto.lookout import Lookout
 from hf_decentral.features.auto.rule import Chooser
-from hf_decentral.plugin.report.gain import StepSums
-from hf_decentral.sync.chooser.ranking import Cost
+from hf_decentral.features.report.gain import StepSums
+from hf_decentral.job.planner.ranking import Cost
 from hf_decentral.sync.transport.link_test import LinkBandwidth
 from hf_decentral.sync.transport.stopwatch import pause_step_timers
 

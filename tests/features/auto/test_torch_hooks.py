@@ -10,7 +10,7 @@ from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 
 from hf_decentral import DecentralizedPlugin
-from hf_decentral.plugin.report.auto_lines import describe_choice
+from hf_decentral.features.report.auto_lines import describe_choice
 from hf_decentral.sync.codecs.gradients.formats import is_quantized
 from hf_decentral.sync.handlers import all_reduce
 from hf_decentral.sync.replicas.torch_hooks import find_torch_hook

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from hf_decentral import AccumAdamW, DecentralizedPlugin
-from hf_decentral.job.checkpoint.convert.export import export_checkpoint
+from hf_decentral.features.export.export import export_checkpoint
 from tests.plugin import loops
 from tests.processes import run
 

@@ -17,11 +17,11 @@ from typer.testing import CliRunner
 from hf_decentral import AccumAdamW, DecentralizedPlugin
 from hf_decentral.cli.app import build_app
 from hf_decentral.errors import CheckpointError
-from hf_decentral.job.checkpoint.convert.export import export_checkpoint
+from hf_decentral.features.export.export import export_checkpoint
 from hf_decentral.job.checkpoint.preemption import Preempted
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
 from hf_decentral.utils.log import print_notice_once
-from tests.job.checkpoint.exports import assert_holds_nothing_of_ours
+from tests.features.export.exports import assert_holds_nothing_of_ours
 from tests.plugin import loops
 from tests.processes import run
 from tests.trainer import runs

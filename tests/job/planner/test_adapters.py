@@ -23,13 +23,13 @@ from hf_decentral.job.planner.job import Job
 from hf_decentral.job.planner.measured import write_cluster_file
 from hf_decentral.job.planner.plan_settings import PlanSettings
 from hf_decentral.job.planner.planning import plan, recommend_strategy
-from hf_decentral.sync.allreduce.reduction import QuantizedReducer
-from hf_decentral.sync.chooser.ranking import Cost, choose_method
-from hf_decentral.sync.chooser.step_ratios import (
+from hf_decentral.job.planner.ranking import Cost, choose_method
+from hf_decentral.job.planner.step_ratios import (
     Training,
     estimate_format_ratio,
     estimate_gossip_ratio,
 )
+from hf_decentral.sync.allreduce.reduction import QuantizedReducer
 from hf_decentral.sync.codecs.gradients import formats
 from hf_decentral.sync.transport.collectives import WorkerPosition
 from tests.job.planner.clusters import cluster

@@ -31,8 +31,8 @@ from hf_decentral.job.planner.planning import (
     recommend_strategy,
 )
 from hf_decentral.job.planner.predict import predict_step_time
+from hf_decentral.job.planner.ranking import TIE_RATIO
 from hf_decentral.job.planner.scaling import SCALING_TOPOLOGIES, predict_scaling
-from hf_decentral.sync.chooser.ranking import TIE_RATIO
 from hf_decentral.tools.bench import doctor
 from tests.job.planner.clusters import CODINGS, GPT2, cluster
 

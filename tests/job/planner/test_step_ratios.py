@@ -4,11 +4,11 @@ import json
 
 import pytest
 
+from hf_decentral.job.planner import ratio_table as table
 from hf_decentral.job.planner.assumed import NominalClusterSpec, build_nominal_cluster_profile
 from hf_decentral.job.planner.job import Job
 from hf_decentral.job.planner.planning import plan, recommend_strategy
-from hf_decentral.sync.chooser import table
-from hf_decentral.sync.chooser.step_ratios import (
+from hf_decentral.job.planner.step_ratios import (
     Training,
     estimate_format_ratio,
     estimate_gossip_ratio,

@@ -7,12 +7,12 @@ import pytest
 from hf_decentral.job.planner import stream
 from hf_decentral.job.planner.job import Job
 from hf_decentral.job.planner.planning import format_launch_flags, pick_best_prediction, plan
-from hf_decentral.job.planner.stream import fit_stream, format_stream
-from hf_decentral.job.planner.stream_costs import derive_conditions
-from hf_decentral.sync.chooser.step_ratios import (
+from hf_decentral.job.planner.step_ratios import (
     Training,
     estimate_stream_ratio,
 )
+from hf_decentral.job.planner.stream import fit_stream, format_stream
+from hf_decentral.job.planner.stream_costs import derive_conditions
 from tests.job.planner.clusters import cluster
 
 SLOW = cluster(hosts=2, link="2mbit")

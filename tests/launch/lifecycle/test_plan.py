@@ -5,7 +5,7 @@ import shutil
 
 import pytest
 
-from hf_decentral.job.checkpoint.rescue import RESUME_VARIABLE
+from hf_decentral.job.checkpoint.launcher_files import RESUME_VARIABLE
 from hf_decentral.launch.remote.agent.additions import Additions
 from hf_decentral.launch.remote.agent.environment import Package
 from tests.launch.lifecycle.rig import MARKS, make_empty_environment

@@ -10,8 +10,8 @@ from torch import nn
 from torch.distributed.algorithms.join import Join
 from torch.utils.data import DataLoader
 
-from hf_decentral.plugin import report
-from hf_decentral.plugin.report import run_record
+from hf_decentral.features import report
+from hf_decentral.features.report import run_record
 from tests.plugin.loops import accelerator
 from tests.plugin.machines import PLAIN, attach
 from tests.processes import run

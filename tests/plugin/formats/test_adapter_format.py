@@ -17,24 +17,24 @@ from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments, Q
 from hf_decentral.features.auto.formats import FormatChooser
 from hf_decentral.features.auto.rule import Chooser
 from hf_decentral.features.auto.watch import Step
+from hf_decentral.features.report.format_bits import FormatBits
+from hf_decentral.job.planner.ranking import Cost, choose_method
+from hf_decentral.job.planner.step_ratios import (
+    Training,
+    estimate_format_ratio,
+)
 from hf_decentral.plugin import lifecycle
-from hf_decentral.plugin.report.format_bits import FormatBits
 from hf_decentral.sync.allreduce.buckets import get_trainable_shapes
 from hf_decentral.sync.allreduce.look_ahead import PENDING
 from hf_decentral.sync.allreduce.low_bit_rule import RunConditions, are_known_optimizers
 from hf_decentral.sync.allreduce.mean import HostMean
-from hf_decentral.sync.chooser.ranking import Cost, choose_method
-from hf_decentral.sync.chooser.step_ratios import (
-    Training,
-    estimate_format_ratio,
-)
 from hf_decentral.sync.codecs.gradients.adapters import find_adapter_rank, is_measured_adapter
 from hf_decentral.sync.codecs.gradients.narrow_format import NarrowFormat
 from hf_decentral.sync.handlers.state import RunState
 from hf_decentral.sync.transport.link_test import LinkBandwidth
 from tests.features.auto.links import long_steps
-from tests.job.elastic import hosts as elastic_hosts
-from tests.job.elastic.launched import as_launched, meet
+from tests.features.elastic import hosts as elastic_hosts
+from tests.features.elastic.launched import as_launched, meet
 from tests.processes import run
 from tests.trainer import runs
 

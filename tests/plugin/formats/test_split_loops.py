@@ -17,7 +17,7 @@ from transformers import GenerationMixin, PreTrainedConfig, PreTrainedModel
 from hf_decentral import DecentralizedPlugin
 from hf_decentral.sync.allreduce.look_ahead import OFFSET, LookAhead
 from tests.features.auto.links import measured_link
-from tests.plugin.deepspeed import runs
+from tests.features.sharded.deepspeed import runs
 
 pytestmark = [pytest.mark.processes, pytest.mark.exhaustive]
 

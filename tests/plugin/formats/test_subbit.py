@@ -11,9 +11,9 @@ from hf_decentral.errors import SettingsError
 from hf_decentral.sync.codecs.gradients.formats import FORMATS
 from hf_decentral.tools.bench.variants import parse_variant
 from hf_decentral.utils.log import warn_once
-from tests.job.elastic import hosts
-from tests.job.elastic import loops as elastic_loops
-from tests.job.elastic.launched import as_launched, meet
+from tests.features.elastic import hosts
+from tests.features.elastic import loops as elastic_loops
+from tests.features.elastic.launched import as_launched, meet
 from tests.plugin import loops
 from tests.plugin.wide_models import continued, resumed, wide_gpt2, wide_mlp
 from tests.processes import run

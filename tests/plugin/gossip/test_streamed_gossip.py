@@ -9,15 +9,15 @@ from torch import nn
 from hf_decentral.errors import SettingsError
 from hf_decentral.features.auto import first_steps
 from hf_decentral.features.auto.first_steps import TRIAL_STEPS
+from hf_decentral.features.elastic.plugin import make_elastic_handler
 from hf_decentral.job.config.sources import default_to_all_reduce, default_to_auto_topology, resolve_settings
 from hf_decentral.job.planner.stream import format_stream
-from hf_decentral.plugin.elastic import make_elastic_handler
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.plugin.sync_config import build_sync_config
 from hf_decentral.script_patches.loop import UnmodifiedScriptPlugin
 from tests.features.auto.links import measured_link
+from tests.features.report.loops import listen
 from tests.plugin.loops import Run, accelerator, same
-from tests.plugin.report.loops import listen
 from tests.processes import run_cases
 from tests.streamed import FAST, forbid_exact_means, launched
 

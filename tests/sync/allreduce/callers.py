@@ -8,8 +8,8 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral import QuantizedAllReduce
-from hf_decentral.job.elastic.gradient_mean import GradientAverager, ScalarsSentWithGradients
-from hf_decentral.job.elastic.group import HostGroup
+from hf_decentral.features.elastic.gradient_mean import GradientAverager, ScalarsSentWithGradients
+from hf_decentral.features.elastic.group import HostGroup
 from hf_decentral.sync.replicas.parameters import to_local
 
 SIDE = 256

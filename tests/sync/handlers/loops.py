@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 from hf_decentral import DecentralizedPlugin
-from hf_decentral.job.elastic.lighthouse import serve_lighthouse
+from hf_decentral.features.elastic.lighthouse import serve_lighthouse
 from hf_decentral.sync.transport import messages
 from tests.plugin.loops import accelerator
 from tests.trainer.runs import weights

@@ -18,11 +18,11 @@ import torch
 
 from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments
 from hf_decentral.errors import MismatchError, PeerLost
-from hf_decentral.plugin.report import run_record
+from hf_decentral.features.report import run_record
 from hf_decentral.sync.codecs.gradients.formats import QUANTIZED
 from hf_decentral.sync.transport import lost
 from hf_decentral.trainer.residuals import QuantizationResidualCache
-from tests.job.elastic import hosts
+from tests.features.elastic import hosts
 from tests.processes import outcomes, run
 from tests.sync.handlers.loops import CODE, HANDLERS, SWITCH, ElasticLoop, Loop
 from tests.trainer import runs
@@ -129,7 +129,7 @@ def a_late_skipped_step_is_reported(rank, how):
     if how["topology"] != "allreduce":  # gossip cannot skip a step
         return
     loop, log = Loop(how), BufferingHandler(100)
-    logging.getLogger("hf_decentral.plugin.report").addHandler(log)
+    logging.getLogger("hf_decentral.features.report").addHandler(log)
     loop.train(range(2))
     loop.optimizers = loop.optimizers[rank:]
     loop.train([2])
@@ -358,7 +358,7 @@ def a_host_without_a_checkpoint_resumes_from_the_others(rank, how):
     assert torch.equal(weights(loop.model), saved)
 
 
-# Faults, and what the Trainer adds to a loop, are the subject of tests/job/elastic.
+# Faults, and what the Trainer adds to a loop, are the subject of tests/features/elastic.
 ELASTIC_CONTRACT = [
     a_host_without_a_checkpoint_resumes_from_the_others,
     skipped_steps,

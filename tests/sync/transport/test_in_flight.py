@@ -8,7 +8,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from hf_decentral.job.balance.speed import ComputeTimer
+from hf_decentral.features.balance.speed import ComputeTimer
 from hf_decentral.sync.transport.collectives import CollectiveKind, CollectivePipeline, CollectiveRequest
 from hf_decentral.sync.transport.layout import ShardLayout
 from tests.processes import run

@@ -2,7 +2,7 @@
 
 from itertools import combinations, islice
 
-from hf_decentral.job.elastic.group import MessageTag
+from hf_decentral.features.elastic.group import MessageTag
 from hf_decentral.sync.allreduce import ddp_messages
 from hf_decentral.sync.transport import frames
 from hf_decentral.sync.transport.collectives import CollectiveKind

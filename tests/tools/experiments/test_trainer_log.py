@@ -7,7 +7,7 @@ from accelerate.state import AcceleratorState
 from transformers import TrainerControl, TrainerState
 
 from hf_decentral import DecentralizedPlugin
-from hf_decentral.plugin import meter
+from hf_decentral.tools.experiments import meter
 from hf_decentral.tools.experiments.trainer_log import MetricsLogCallback
 from hf_decentral.trainer.lockstep import _acts_same_on_all_workers
 

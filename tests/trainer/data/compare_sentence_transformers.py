@@ -12,7 +12,7 @@ from hf_decentral.trainer.trainers import DecentralizedTrainerMixin
 from hf_decentral.utils.log import warn_once
 from tests import processes
 from tests.clients.trainers import make_columns, write_pretrained
-from tests.job.balance.fallbacks import record_fallback_warnings
+from tests.features.balance.fallbacks import record_fallback_warnings
 from tests.trainer import runs
 
 pytestmark = pytest.mark.processes

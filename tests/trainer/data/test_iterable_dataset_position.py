@@ -8,7 +8,7 @@ import torch
 from torch.utils.data import IterableDataset
 
 from tests import processes
-from tests.job.balance.fallbacks import record_fallback_warnings
+from tests.features.balance.fallbacks import record_fallback_warnings
 from tests.trainer import runs
 
 pytestmark = [pytest.mark.processes, pytest.mark.exhaustive]

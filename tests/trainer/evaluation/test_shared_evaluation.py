@@ -18,7 +18,7 @@ from hf_decentral.trainer.evaluation import rounds as evaluation_rounds
 from hf_decentral.trainer.evaluation.plan import Costs, Delivery, make_plan
 from hf_decentral.trainer.trainers import DecentralizedTrainerMixin
 from tests.cells import mark_exhaustive, select_cases
-from tests.job.balance.tiny_models import build, make_tokenizer, trl
+from tests.features.balance.tiny_models import build, make_tokenizer, trl
 from tests.processes import run, run_cases
 from tests.trainer.evaluation.evaluation_cases import (
     CASES,

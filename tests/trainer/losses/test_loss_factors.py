@@ -9,8 +9,8 @@ from hf_decentral import DecentralizedPlugin, DecentralizedTrainer, Decentralize
 from hf_decentral.errors import MismatchError
 from hf_decentral.script_patches.plain_loop import PlainDDPLoopPatches
 from tests import processes
-from tests.job.balance.fallbacks import record_fallback_warnings
-from tests.job.balance.tiny_models import build
+from tests.features.balance.fallbacks import record_fallback_warnings
+from tests.features.balance.tiny_models import build
 from tests.trainer import runs
 
 

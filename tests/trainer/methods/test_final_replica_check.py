@@ -7,8 +7,8 @@ import pytest
 import torch
 from transformers import TrainerCallback
 
-from tests.job.elastic import hosts
-from tests.job.elastic.trainers import trainer as elastic_trainer
+from tests.features.elastic import hosts
+from tests.features.elastic.trainers import trainer as elastic_trainer
 from tests.processes import run
 from tests.trainer.runs import trainer, weights
 

@@ -13,7 +13,7 @@ from transformers import TrainerCallback
 
 from hf_decentral.errors import CheckpointError
 from hf_decentral.features.auto.first_steps import TRIAL_STEPS
-from hf_decentral.job.checkpoint.convert.export import export_checkpoint
+from hf_decentral.features.export.export import export_checkpoint
 from hf_decentral.job.checkpoint.preemption import Preempted
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
 from tests.cells import mark_exhaustive, select_cases
@@ -204,7 +204,7 @@ def check_lora(folder):
 
 @forbid_exact_means()
 def check_trl(folder):
-    from tests.trainer.trl_trainers import make_trainer
+    from tests.features.trl.trainers import make_trainer
 
     train(trainer := make_trainer(folder, "SFT", "equal", averaging="stream(3, 2)"))
     assert trainer.plugin.handles[0].stream is not None

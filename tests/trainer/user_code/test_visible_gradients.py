@@ -8,9 +8,9 @@ from transformers import TrainerCallback
 
 from hf_decentral.trainer.bucket_views import use_bucket_views_if_safe
 from tests import processes
-from tests.job.balance import cases
-from tests.job.balance.fallbacks import record_fallback_warnings
-from tests.job.balance.trainers import TWICE, make_trainer
+from tests.features.balance import cases
+from tests.features.balance.fallbacks import record_fallback_warnings
+from tests.features.balance.trainers import TWICE, make_trainer
 from tests.trainer import runs
 
 QUANTIZED = {"topology": "allreduce", "averaging": "int4", "hosts": "1,1"}

@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 from hf_decentral.job.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
 from hf_decentral.job.checkpoint.folder import has_manifest, is_checkpoint_complete
+from hf_decentral.job.checkpoint.launcher_files import RESUME_VARIABLE
 from hf_decentral.job.checkpoint.position import read_state_entry
-from hf_decentral.job.checkpoint.rescue import RESUME_VARIABLE
 from hf_decentral.launch.messages import ScriptDescription
 from hf_decentral.launch.options import LaunchOptions
 from hf_decentral.launch.remote.agent.files import is_outside, make_relative, read_stamp

@@ -13,7 +13,7 @@ from packaging.requirements import InvalidRequirement, Requirement
 from packaging.specifiers import SpecifierSet
 from packaging.utils import canonicalize_name
 
-from hf_decentral.job.elastic.lighthouse import TORCHFT_PYTHON
+from hf_decentral.features.elastic.lighthouse import TORCHFT_PYTHON
 from hf_decentral.launch.remote.agent.additions import PART_OF_TORCH, Additions
 from hf_decentral.launch.remote.agent.environment import Package
 from hf_decentral.launch.sync.upload import wheels

@@ -13,7 +13,7 @@ from importlib import metadata
 from pathlib import Path
 
 from hf_decentral.errors import DecentralizedError, LaunchError
-from hf_decentral.job.checkpoint.rescue import RESUME_VARIABLE
+from hf_decentral.job.checkpoint.launcher_files import RESUME_VARIABLE
 from hf_decentral.launch.messages import ScriptDescription
 from hf_decentral.launch.options import LaunchOptions, split_command
 from hf_decentral.launch.output import escape_control_characters, format_names, print_message, print_progress

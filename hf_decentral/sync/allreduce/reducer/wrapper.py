@@ -23,10 +23,10 @@ from torch._compile import _disable_dynamo
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils._pytree import tree_map_only
 
+from hf_decentral.features.nodes.synchronizer import NodeSynchronizer
 from hf_decentral.migrations.tensors import add_ddp_prefix
 from hf_decentral.sync.allreduce.reducer.interface import Run
 from hf_decentral.sync.allreduce.reducer.join import NodeJoin, announce_collectives_to
-from hf_decentral.sync.allreduce.reducer.node import NodeSynchronizer
 from hf_decentral.sync.allreduce.reducer.owners import (
     find_synchronizer,
     remove_owner,

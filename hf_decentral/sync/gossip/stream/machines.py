@@ -16,8 +16,8 @@ from hf_decentral.sync.gossip.stream.rule import Chunk, list_chunks
 from hf_decentral.sync.gossip.stream.shared_model import view_chunk_of_weights
 from hf_decentral.sync.replicas.parameters import view_with_worker_axis
 from hf_decentral.sync.transport import Send, Transport
+from hf_decentral.sync.transport.forwarded_ports import is_tunnelled
 from hf_decentral.sync.transport.stopwatch import read_clock_after_device_sync
-from hf_decentral.sync.transport.tunnel import is_tunnelled
 from hf_decentral.topology.base import Hosts, Topology, group_by_host
 
 # Each kind of message has a bucket number, which keeps it apart from the others of its step.

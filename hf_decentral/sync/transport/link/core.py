@@ -99,7 +99,7 @@ class Link:
         if gloo is None:
             return None
         if not is_striped:
-            # Sends go through torch's own ProcessGroup, whose calls job/balance times. Our StagedGroup would
+            # Sends go through torch's own ProcessGroup, whose calls balancing times. Our StagedGroup would
             # start a thread for each send, so its gloo backend sends instead.
             sender = group if type(group) is dist.ProcessGroup else gloo
             return cls(sender, gloo.options._timeout)

@@ -18,7 +18,7 @@ from typing import Any
 import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore, ProcessGroupGloo, TCPStore
 
-from hf_decentral.sync.transport import tunnel
+from hf_decentral.sync.transport import forwarded_ports as tunnel
 from hf_decentral.sync.transport.background import BackgroundThread
 from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.utils.network import COMM_TIMEOUT

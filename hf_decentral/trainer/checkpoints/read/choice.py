@@ -33,10 +33,10 @@ from hf_decentral.job.checkpoint.folder import (
     run_on_all_ranks,
     was_written_by_hf_decentral,
 )
+from hf_decentral.job.checkpoint.launcher_files import RESUME_VARIABLE
 from hf_decentral.job.checkpoint.position import read_state_entry
 from hf_decentral.job.checkpoint.random_states import WORLD_SIZE_FILE
 from hf_decentral.job.checkpoint.request import RESUME_LATEST as RESUME_LATEST
-from hf_decentral.job.checkpoint.rescue import RESUME_VARIABLE
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.sync.replicas.machines import describe_ranks_by_machine, get_machine
 from hf_decentral.utils.combinations import SAME_BATCH

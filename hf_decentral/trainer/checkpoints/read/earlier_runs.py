@@ -11,8 +11,8 @@ from torch import nn
 
 from hf_decentral.job.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
 from hf_decentral.job.checkpoint.folder import TRAINER_STATE
+from hf_decentral.job.checkpoint.launcher_files import RESUME_VARIABLE
 from hf_decentral.job.checkpoint.position import read_position
-from hf_decentral.job.checkpoint.rescue import RESUME_VARIABLE
 from hf_decentral.sync.replicas.configs import describe_adapter, list_differences
 from hf_decentral.utils.log import print_status, warn_once
 

@@ -12,8 +12,9 @@ from typing import Any
 from transformers import PreTrainedModel
 
 from hf_decentral.errors import CheckpointError, SettingsError
+from hf_decentral.features.auto.checkpoints import keeps_choice
+from hf_decentral.features.rescue import fsdp_shards, unsaved_parameters
 from hf_decentral.job.checkpoint import copies, snapshot
-from hf_decentral.job.checkpoint.choices import keeps_choice
 from hf_decentral.job.checkpoint.clipping import read_headroom
 from hf_decentral.job.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
 from hf_decentral.job.checkpoint.disks import Gather
@@ -23,8 +24,8 @@ from hf_decentral.job.checkpoint.folder import (
     lacks_averaged_weights,
     read_manifest,
 )
+from hf_decentral.job.checkpoint.launcher_files import CALL_VARIABLE, RESUME_VARIABLE
 from hf_decentral.job.checkpoint.position import read_position
-from hf_decentral.job.checkpoint.rescue import CALL_VARIABLE, RESUME_VARIABLE
 from hf_decentral.job.checkpoint.skipped import set_aside_skipped_checkpoints
 from hf_decentral.job.checkpoint.source import Source, choose_source
 from hf_decentral.job.checkpoint.workers import (
@@ -37,7 +38,6 @@ from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.gossip.registry import STATE_KEY
 from hf_decentral.sync.replicas.machines import get_machine
 from hf_decentral.trainer.checkpoints.read import choice, earlier_runs, states, train_calls
-from hf_decentral.trainer.checkpoints.rescue import fsdp_shards, unsaved_parameters
 from hf_decentral.trainer.checkpoints.write.training_state import restore_horizon
 from hf_decentral.trainer.checkpoints.write.writer import TrainerCheckpoints
 from hf_decentral.trainer.interface import PluginTrainer
@@ -112,7 +112,7 @@ class CheckpointLoader:
                     f"call from its own checkpoint, put {RESUME_VARIABLE}=auto before the command."
                 )
             if checkpoint and plugin.stock_files.needs_export(Path(checkpoint)):
-                from hf_decentral.job.checkpoint.stock_sharding import export_temporarily
+                from hf_decentral.features.sharded.stock_sharding import export_temporarily
 
                 export = export_temporarily(plugin, Path(checkpoint), output, trainer.args.max_grad_norm)
                 checkpoint = stack.enter_context(export)

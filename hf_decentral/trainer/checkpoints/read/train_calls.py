@@ -29,9 +29,9 @@ from hf_decentral.job.checkpoint.folder import (
     is_checkpoint_complete,
     was_written_by_hf_decentral,
 )
+from hf_decentral.job.checkpoint.launcher_files import CALL_VARIABLE, RESUME_VARIABLE
 from hf_decentral.job.checkpoint.position import ScriptPosition, hash_hostname, read_position
 from hf_decentral.job.checkpoint.request import RESUME_LATEST, mark_request_served
-from hf_decentral.job.checkpoint.rescue import CALL_VARIABLE, RESUME_VARIABLE
 from hf_decentral.job.checkpoint.rollback import find_deleted_checkpoints
 from hf_decentral.job.checkpoint.skipped import check_format_versions
 from hf_decentral.trainer.interface import PluginTrainer

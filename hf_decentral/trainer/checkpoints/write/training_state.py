@@ -16,7 +16,7 @@ from typing import Any
 import torch
 from transformers.trainer import OPTIMIZER_NAME, SCHEDULER_NAME
 
-from hf_decentral.job.balance.heads import is_method_defined_in
+from hf_decentral.features.balance.heads import is_method_defined_in
 from hf_decentral.job.checkpoint import workers
 from hf_decentral.job.checkpoint.commit import CheckpointWriter
 from hf_decentral.job.checkpoint.edits import FSDP_OPTIMIZER, has_lost_optimizer

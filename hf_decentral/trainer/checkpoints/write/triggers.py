@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Any
 from transformers.trainer_jit_checkpoint import JITCheckpointCallback
 
 from hf_decentral.job.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
+from hf_decentral.job.checkpoint.launcher_files import RescueFolder
 from hf_decentral.job.checkpoint.position import ScriptPosition
 from hf_decentral.job.checkpoint.preemption import StopSignalCoordinator
 from hf_decentral.job.checkpoint.replicas import has_multiple_gossip_workers
-from hf_decentral.job.checkpoint.rescue import RescueFolder
 from hf_decentral.trainer.checkpoints.read.train_calls import TrainCall
 from hf_decentral.trainer.checkpoints.write.disk_space import warn_of_unneeded_worker_files
 from hf_decentral.trainer.checkpoints.write.worker_files import has_optimizer_state
@@ -31,7 +31,7 @@ from hf_decentral.utils.method_wrappers import Method, TrainerLayer, wraps_metho
 from hf_decentral.utils.patching import temporarily_set_attributes
 
 if TYPE_CHECKING:
-    from hf_decentral.trainer.checkpoints.rescue.rescuer import LastStepRescuer
+    from hf_decentral.features.rescue.rescuer import LastStepRescuer
 
 _FLAGS_THAT_NEED_AVERAGING = ("should_evaluate", "should_save")
 
@@ -92,7 +92,7 @@ class SaveTriggers:
             folder = RescueFolder.find() if trial is None else None
             if folder:
                 # Only runs of `hf-decentral launch` have a rescue folder, so the others skip this import.
-                from hf_decentral.trainer.checkpoints.rescue.rescuer import LastStepRescuer
+                from hf_decentral.features.rescue.rescuer import LastStepRescuer
 
                 rescuer = LastStepRescuer(
                     trainer, self._checkpoints, folder, call, lambda: self.script_position

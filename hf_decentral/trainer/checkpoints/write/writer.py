@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, cast
 
 from hf_decentral.errors import CheckpointError
-from hf_decentral.job.balance.heads import is_method_defined_in
+from hf_decentral.features.balance.heads import is_method_defined_in
 from hf_decentral.job.checkpoint import disks, missing, replicas, workers
 from hf_decentral.job.checkpoint.commit import CheckpointWriter
 from hf_decentral.job.checkpoint.directory import TRAINER_PREFIX, CheckpointDir

@@ -9,7 +9,7 @@ from accelerate import ParallelismConfig
 from hf_decentral import DecentralizedError
 from tests import processes
 from tests.cells import both_parts
-from tests.job.elastic import hosts
+from tests.features.elastic import hosts
 from tests.sync.allreduce.reducer.habits import HABITS, make_trainer, measure_error, run_alone, train
 from tests.versions import needs_fsdp_on_cpus
 

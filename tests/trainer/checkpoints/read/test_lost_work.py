@@ -18,8 +18,8 @@ from accelerate.utils import ProjectConfiguration
 from transformers import EarlyStoppingCallback
 
 from hf_decentral.errors import CheckpointError
+from hf_decentral.features.export.export import export_checkpoint
 from hf_decentral.job.checkpoint import request
-from hf_decentral.job.checkpoint.convert.export import export_checkpoint
 from hf_decentral.job.checkpoint.folder import MANIFEST
 from tests.cells import select_cases
 from tests.job.checkpoint.numbered_folders import make_numbered_run

@@ -8,9 +8,9 @@ import torch
 import torch.distributed as dist
 from transformers import TrainerCallback
 
-from hf_decentral.job.checkpoint.convert.export import export_checkpoint
+from hf_decentral.features.export.export import export_checkpoint
 from hf_decentral.job.checkpoint.random_states import was_saved_by_one_process
-from tests.job.checkpoint.exports import assert_holds_nothing_of_ours
+from tests.features.export.exports import assert_holds_nothing_of_ours
 from tests.processes import outcomes, run
 from tests.trainer import runs
 

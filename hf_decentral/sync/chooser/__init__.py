@@ -1,1 +1,0 @@
-"""Rank methods by their time to a loss, for ``plan``, ``auto`` and the report."""

@@ -1,0 +1,1 @@
+"""Read, describe and plot topologies, for ``hf-decentral topology``."""

@@ -1,0 +1,144 @@
+"""The list of the features that a run adds to its Trainer.
+
+Most of them wrap methods of the Trainer instance. ``TrainerLayer`` in ``utils/method_wrappers.py`` says which
+wrapper surrounds which. Optional features are imported only by the runs that use them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
+
+from hf_decentral.job.config.values import EQUAL
+from hf_decentral.plugin.backend_choice import find_zero_groups
+from hf_decentral.trainer import averaged_weights, reporting
+from hf_decentral.trainer.batches import BatchLockstep
+from hf_decentral.trainer.checkpoints.read.loader import CheckpointLoader
+from hf_decentral.trainer.checkpoints.read.resumed_step import ResumedStep
+from hf_decentral.trainer.checkpoints.write.triggers import SaveTriggers
+from hf_decentral.trainer.checkpoints.write.writer import TrainerCheckpoints
+from hf_decentral.trainer.interface import PluginTrainer
+from hf_decentral.trainer.lockstep import SyncedCallbackHandler
+from hf_decentral.trainer.losses import install_for_gossip
+from hf_decentral.trainer.plugin_setup import install_plugin_fallback
+from hf_decentral.trainer.step_end import StepEnd
+from hf_decentral.trainer.stream import StreamedGossipPatches
+from hf_decentral.trainer.upstream import is_trl_trainer
+from hf_decentral.utils.method_wrappers import Method, TrainerLayer, install_wrappers, wraps_method
+
+if TYPE_CHECKING:
+    from hf_decentral.features.trl.interface import TrlTrainer
+
+
+class InstalledFeatures(NamedTuple):
+    """The features that the Trainer's overrides call."""
+
+    batches: BatchLockstep
+    saver: TrainerCheckpoints
+    loader: CheckpointLoader
+    save_triggers: SaveTriggers
+    resumed_step: ResumedStep
+
+
+def install_before_init(trainer: PluginTrainer) -> None:
+    """Wrap the methods that the constructors of the Trainer's base classes call."""
+    if is_trl_trainer(trainer):
+        from hf_decentral.features.trl import patches as trl_patches
+
+        trl_patches.patch_before_init(cast("TrlTrainer", trainer))
+    install_plugin_fallback(trainer)
+
+
+def install_features(
+    trainer: PluginTrainer, batches: BatchLockstep, saver: TrainerCheckpoints
+) -> InstalledFeatures:
+    """Install each feature that this run needs, once the Trainer has its Accelerator and its plugin."""
+    plugin = trainer.plugin
+    settings = plugin.settings
+    replaces_ddp = not trainer._is_plain_ddp
+    may_gossip = replaces_ddp and (plugin.handler.replicas_differ or settings.chooses_method)
+    splits_one_batch = settings.same_batch and not settings.has_one_worker(plugin.processes)
+
+    # Every run has these features.
+    reporting.remove_printers_on_ssh_machine(trainer.callback_handler.callbacks)
+    batches.wrap_get_batch_samples()
+    install_wrappers(trainer, partial(_run_evaluation_loop, trainer))
+    loader = CheckpointLoader(trainer, saver)
+    save_triggers = SaveTriggers(trainer, saver)
+    step_end = StepEnd(trainer, save_triggers)
+    step_end.install()
+    resumed_step = ResumedStep(trainer, saver, save_triggers, step_end)
+    install_wrappers(trainer, saver.save_model, loader.load_any_weights, loader.load_best_weights)
+
+    # The next features serve runs that replace DDP's All-Reduce. Those for gossip wait until a run gossips.
+    # The look-ahead is for runs that reduce gradients, which includes an elastic run with plain DDP.
+    before_step: Callable[[], None] = _do_nothing
+    if may_gossip:
+        streamed_gossip = StreamedGossipPatches(trainer)
+        streamed_gossip.wrap_step_start()
+        before_step = streamed_gossip.receive_fragments_and_postpone_send
+        install_for_gossip(trainer)
+    if replaces_ddp and find_zero_groups():
+        from hf_decentral.features.sharded.deepspeed.trainer import ZeroTrainerPatches
+
+        # DeepSpeed steps inside backward, before any callback, so these patches call before_step instead.
+        ZeroTrainerPatches(trainer, before_step).install(loader)
+        before_step = _do_nothing
+    if replaces_ddp:
+        _install_synced_callbacks(trainer, before_step, may_gossip)
+        averaged_weights.install_for_evaluation_and_saving(trainer)
+    if may_gossip:
+        # A subclass's _save_checkpoint must see the averaged weights, also if the script calls it.
+        install_wrappers(trainer, save_triggers.run_inside_save)
+    if replaces_ddp or (plugin.elastic and plugin.handler.reduces_gradients):
+        averaged_weights.install_for_training(trainer)
+
+    # The Trainer's class or a setting asks for these.
+    if is_trl_trainer(trainer):
+        from hf_decentral.features.trl import patches as trl_patches
+
+        trainer._deferred_metrics = trl_patches.patch_after_init(cast("TrlTrainer", trainer))
+    if settings.balance != EQUAL or splits_one_batch:
+        from hf_decentral.features.balance.trainer import BalancedTrainerPatches
+
+        BalancedTrainerPatches(trainer).install()
+    if plugin.elastic is not None:
+        from hf_decentral.features.elastic.trainer import ElasticTrainerPatches
+
+        ElasticTrainerPatches(trainer, plugin.elastic, loader, save_triggers, resumed_step).install()
+    if splits_one_batch:
+        from hf_decentral.features.same_batch.trainer import SameBatchPatches
+
+        SameBatchPatches(trainer).install()
+
+    reporting.install_timers(trainer)
+    return InstalledFeatures(batches, saver, loader, save_triggers, resumed_step)
+
+
+# This is no override, since Unsloth and axolotl read the method's source and replace it in the class.
+@wraps_method(TrainerLayer.LOCKSTEP, "evaluation_loop")
+def _run_evaluation_loop(trainer: PluginTrainer, original: Method, /, *args: Any, **kwargs: Any) -> Any:
+    from hf_decentral.trainer.evaluation.loop import run_evaluation_loop
+
+    return run_evaluation_loop(trainer, original, *args, **kwargs)
+
+
+def _install_synced_callbacks(
+    trainer: PluginTrainer, before_optimizer_step: Callable[[], None], may_gossip: bool
+) -> None:
+    """Replace the Trainer's callback handler by one under which all workers follow a callback's decision."""
+    use_averaged_weights = None
+    if may_gossip:
+        use_averaged_weights = partial(trainer._use_averaged_weights, "a checkpoint")
+    trainer.callback_handler = SyncedCallbackHandler(
+        trainer.callback_handler,
+        trainer._make_desync_detecting_gather("a decision of a callback"),
+        use_averaged_weights,
+        before_optimizer_step,
+        trainer.plugin if may_gossip else None,
+    )
+
+
+def _do_nothing() -> None:
+    pass
