@@ -25,6 +25,7 @@ from hf_decentral.sync.replicas.initial_weights import replace_ddp_broadcast
 from hf_decentral.sync.replicas.parameters import view_with_worker_axis
 from hf_decentral.sync.transport.link_test import LinkBandwidth
 from hf_decentral.utils.combinations import BETWEEN_GPUS, ELASTIC, NOT_STOCK, make_refusal
+from hf_decentral.utils.launched import get_elastic_flag
 from hf_decentral.utils.method_wrappers import Method
 
 if TYPE_CHECKING:
@@ -44,6 +45,7 @@ class NodeBackend:
         axis: the device mesh dimension across sharded replicas, if there are several.
         workers: the number of replicas. Without an ``axis``, each process counts as one.
         has_full_weights: whether one process can read the model without the others.
+        steps_in_backward: whether the library takes the optimizer's step inside its backward call.
         files_class: reads the library's checkpoint files.
         obstacle: why ``method=auto`` leaves the job the stock job, as a noun phrase; empty if it need not.
         link: the bandwidth between the nodes, if that choice has measured it.
@@ -53,6 +55,7 @@ class NodeBackend:
 
     files_class: type[StockFiles] = ForeignFiles
     has_full_weights = False
+    steps_in_backward = False
     obstacle = ""
     link: LinkBandwidth | None = None
 
@@ -66,8 +69,6 @@ class NodeBackend:
     def check_settings(self, settings: Settings) -> None:
         """Refuse settings that this library cannot run."""
         if settings.lighthouse:
-            from hf_decentral.features.elastic.names import get_elastic_flag  # only such a run loads elastic/
-
             raise make_refusal(ELASTIC, "sharding", f"{self.sharding} was given with {get_elastic_flag()}")
         if self.stock_sharding and (must_shard_inside_nodes(settings) or settings.look_ahead):
             given = f"{self.sharding} shares one model among all {self.workers} processes"

@@ -14,14 +14,13 @@ from accelerate import Accelerator
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
+from hf_decentral import features
 from hf_decentral.errors import MismatchError
-from hf_decentral.features.comparison.hyperparameters import describe_loop
-from hf_decentral.features.comparison.machines import MachineComparison
-from hf_decentral.features.report import RunReport
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.job.config.strategy import AUTO
 from hf_decentral.plugin.devices import name_device
 from hf_decentral.plugin.global_batch import explain_unused_balance, refuse_same_batch_in_loop
+from hf_decentral.plugin.report import Report
 from hf_decentral.sync.codecs.gradients.formats import AUTO_FORMAT
 from hf_decentral.sync.handlers.base import CurrentHandler, SyncHandler
 from hf_decentral.sync.handlers.state import Machines
@@ -45,11 +44,14 @@ class RunLifecycle:
 
     Args:
         accelerator: the one whose experiment trackers receive the report's metrics.
+
+    Attributes:
+        comparison: compares the machines; None on one machine, unless its workers share a batch.
+        has_pending_checks: whether :meth:`check_loop_before_backward` may still have something to do.
     """
 
     handler = CurrentHandler()
 
-    report_class = RunReport
     # This is True if another launch prints for the run, and this launch's output is shown beside it.
     _is_secondary_launch = False
 
@@ -57,11 +59,13 @@ class RunLifecycle:
         self, handler: SyncHandler, settings: Settings, accelerator: Accelerator | None = None
     ) -> None:
         handler.state.began_under_auto = settings.method == AUTO
-        self.report = self.report_class(handler, settings, accelerator.trackers if accelerator else ())
+        self.report = self._choose_report_class()(
+            handler, settings, accelerator.trackers if accelerator else ()
+        )
         project_dir = accelerator.project_dir if accelerator else None
         self.report.output_dir = str(project_dir or find_output_dir(sys.argv[1:]))
-        self.comparison = MachineComparison(handler.state)
-        self.report.record.on_end = self.comparison.compare_code
+        self.comparison: features.MachineComparison | None = None
+        self.has_pending_checks = True
         self.handler = handler
         self._state = handler.state
         self._settings = settings
@@ -69,6 +73,9 @@ class RunLifecycle:
         self._has_measured_link = False
         self._compared_objects: tuple[int, ...] = ()
         self._has_checked_loss_scaling = False
+
+    def _choose_report_class(self) -> type[Report]:
+        return features.RunReport if features.is_installed("report") else Report
 
     def start(self, model: nn.Module, device: torch.device, sharding: str = "") -> None:
         """Start a run with a model; the first call also finds the machines and their link. Collective.
@@ -85,13 +92,15 @@ class RunLifecycle:
             _refuse_adalora(model)
         began = time.perf_counter()
         self._num_starts += 1
+        self.has_pending_checks = True
         if self._num_starts == 1:
             self.find_machines(model)
             self._state.devices = " and ".join(dict.fromkeys(self.handler.gather(name_device(device))))
             self.handler.group_node_processes_into_one_worker(model)
             self.report.announce_run(model, device, sharding)
-            # Only the model's configs are compared here, since a plain DDP script exposes nothing else.
-            self.comparison.compare(self.handler.gather, partial(describe_models, [model]))
+            if self.comparison is not None:
+                # Only the model's configs are compared here, since a plain DDP script exposes nothing else.
+                self.comparison.compare(self.handler.gather, partial(describe_models, [model]))
             if not sharding:
                 self.measure_link(device)
         self.report.start_measuring_steps(began, device)
@@ -113,6 +122,11 @@ class RunLifecycle:
         is_reporter = rank == 0 and not self._is_secondary_launch
         self._state.machines = Machines(places, hosts, rank, is_reporter, run_ids[0])
         self._state.model_bytes = int(max(sizes))
+
+        needs_comparison = self._state.machines.names_by_first_rank or self._settings.same_batch
+        if needs_comparison and self.comparison is None and features.is_installed("comparison"):
+            self.comparison = features.MachineComparison(self._state)
+            self.report.call_at_end(self.comparison.compare_code)
 
     def measure_link(self, device: torch.device) -> None:
         """Measure the link between the machines, once, if there is one. Collective."""
@@ -154,8 +168,9 @@ class RunLifecycle:
         if self.handler.reduces_gradients and self.handler.models and not self._has_checked_loss_scaling:
             self._check_loss_scaling(accelerator.scaler is not None and accelerator.scaler.is_enabled())
             self._has_checked_loss_scaling = True
-        describe = partial(self._describe_loop, accelerator)
-        self.comparison.compare_loaders(accelerator._dataloaders, self.handler.gather, describe)
+        if self.comparison is not None:
+            describe = partial(self._describe_loop, accelerator)
+            self.comparison.compare_loaders(accelerator._dataloaders, self.handler.gather, describe)
         self._compared_objects = _count_prepared_objects(accelerator)
 
     def _check_loss_scaling(self, scales_loss: bool) -> None:
@@ -176,14 +191,14 @@ class RunLifecycle:
         return f"worker {rank} on {machine_names[rank]}" if rank in machine_names else f"worker {rank}"
 
     def _describe_loop(self, accelerator: Accelerator) -> Description:
-        return describe_loop(accelerator, list(self.handler.models), self.handler.optimizers)
+        return features.describe_loop(accelerator, list(self.handler.models), self.handler.optimizers)
 
     def _make_key_of_prepared(self, accelerator: Accelerator) -> str:
         return f"prepared/{self._num_starts},{len(accelerator._optimizers)},{len(accelerator._schedulers)}"
 
     def publish_prepared(self, accelerator: Accelerator) -> None:
         """Tell the other machines what a loop has prepared without a model. It waits for no worker."""
-        if not self._state.has_trainer:
+        if self.comparison is not None and not self._state.has_trainer:
             describe = partial(self._describe_loop, accelerator)
             key = self._make_key_of_prepared(accelerator)
             self.comparison.publish_prepared(key, accelerator._dataloaders, describe)
@@ -194,12 +209,18 @@ class RunLifecycle:
         # same_batch needs a Trainer that divides the step's samples among the workers.
         if not (state.has_trainer and state.shares.is_balanced):
             refuse_same_batch_in_loop(self._settings, accelerator.num_processes)
-        if not state.has_trainer:  # a Trainer has compared the machines already
+        if (
+            self.comparison is not None and not state.has_trainer
+        ):  # a Trainer has compared the machines already
             key = self._make_key_of_prepared(accelerator)
             describe = partial(self._describe_loop, accelerator)
             is_new = _count_prepared_objects(accelerator) != self._compared_objects
             self.comparison.compare_prepared(key, accelerator._dataloaders, describe, is_new)
         self.print_pending_warnings()
+        # A loop may prepare more, machines may import more code, and auto has yet to announce its choice.
+        self.has_pending_checks = (
+            not state.has_trainer or self.comparison is not None or state.began_under_auto
+        )
 
     def print_pending_warnings(self) -> None:
         """Warn of unused settings, a high step ratio and differing machines. It waits for no worker."""
@@ -207,7 +228,8 @@ class RunLifecycle:
         if reason:
             self._state.warn_of_equal_shares(reason)
         self.report.warn_if_slower_to_converge_than_ddp(self._state.planned_steps)
-        self.comparison.poll()
+        if self.comparison is not None:
+            self.comparison.poll()
 
 
 def _count_prepared_objects(accelerator: Accelerator) -> tuple[int, ...]:

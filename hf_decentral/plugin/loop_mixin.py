@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from torch.utils.data import DataLoader
 
+from hf_decentral import features
 from hf_decentral.job.checkpoint.clipping import record_gradient_clipping
 from hf_decentral.plugin.clipping import clip_gradients
 from hf_decentral.plugin.membership import Membership
@@ -65,9 +66,7 @@ class TrainingLoopHelpersMixin:
             count_labels: a function that returns the number by which a batch's loss is divided. By default
                 that is its ``labels`` other than -100, or its samples if it has none.
         """
-        from hf_decentral.features.balance.plugin import make_speed_balanced_loader
-
-        return make_speed_balanced_loader(self, loader, count_labels)
+        return features.make_speed_balanced_loader(self, loader, count_labels)
 
     def steps(
         self: Plugin, total: int, start: int | None = None, same: Mapping[str, object] | None = None
@@ -148,12 +147,8 @@ class TrainingLoopHelpersMixin:
 
     @wraps_method(AcceleratorLayer.PLUGIN, "save_state")
     def _save_stock_sharded_state(self: Plugin, original: Method, *args: Any, **kwargs: Any) -> Any:
-        from hf_decentral.features.sharded.stock_sharding import save_state
-
-        return save_state(self, original, *args, **kwargs)
+        return features.save_sharded_state(self, original, *args, **kwargs)
 
     @wraps_method(AcceleratorLayer.PLUGIN, "load_state")
     def _load_stock_sharded_state(self: Plugin, original: Method, *args: Any, **kwargs: Any) -> None:
-        from hf_decentral.features.sharded.stock_sharding import load_state
-
-        load_state(self, original, *args, **kwargs)
+        features.load_sharded_state(self, original, *args, **kwargs)

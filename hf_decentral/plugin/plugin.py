@@ -23,8 +23,8 @@ from accelerate import Accelerator
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from hf_decentral import features
 from hf_decentral.errors import LaunchError, ParameterError, SettingsError
-from hf_decentral.features import load_feature
 from hf_decentral.job.checkpoint.folder import read_manifest
 from hf_decentral.job.checkpoint.model_saves import model_saver
 from hf_decentral.job.checkpoint.preemption import AccelerateLoopSignalHandler
@@ -59,8 +59,8 @@ if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
 
     from hf_decentral.features.elastic.handler import ElasticHandler
-    from hf_decentral.features.report.run_report import RunReport
     from hf_decentral.job.checkpoint.stock_files import StockFiles
+    from hf_decentral.plugin.report import Report
     from hf_decentral.sync.gossip import Gossip
 
 # The attribute in which an Accelerator holds its plugin.
@@ -100,7 +100,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
     # attach() sets these attributes.
     backend: NodeBackend
     lifecycle: RunLifecycle
-    report: RunReport
+    report: Report
     stock_files: StockFiles
     _handler: SyncHandler
     _preemption: AccelerateLoopSignalHandler
@@ -191,10 +191,9 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         """Make the run's handler, and return the lifecycle that holds it and will start the run."""
         config = build_sync_config(self.settings, accelerator.num_processes, self.backend.workers, self.axis)
         if settings.lighthouse:
-            # The import is local, so that runs without fault tolerance do not load its code.
-            from hf_decentral.features.elastic.plugin import make_elastic_lifecycle
-
-            return make_elastic_lifecycle(accelerator, settings, config, self._topology_object is not None)
+            return features.make_elastic_lifecycle(
+                accelerator, settings, config, self._topology_object is not None
+            )
         return RunLifecycle(self._make_handler(config), settings, accelerator)
 
     def _make_handler(self, config: SyncConfig) -> SyncHandler:
@@ -204,9 +203,9 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
             return AllReduceHandler(config)
 
         if gossips_between_nodes(self.settings, self._topology_object is not None, config):
-            from hf_decentral.features.nodes.handler import NodeGossipHandler
-
-            return NodeGossipHandler(config, self._get_gossip_options, bool(self.settings.gossip_between))
+            return features.NodeGossipHandler(
+                config, self._get_gossip_options, bool(self.settings.gossip_between)
+            )
 
         if strategy.switch_step is not None:
             from hf_decentral.sync.handlers.switch import GossipThenAllReduceHandler
@@ -243,7 +242,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         )
         self._patches.install()
         if self.settings.chooses_method:
-            self.method_switch = load_feature("method choice")(self)
+            self.method_switch = features.MethodSwitch(self)
             self.method_switch.install()
         if self.backend.stock_sharding:
             install_wrappers(accelerator, self._save_stock_sharded_state, self._load_stock_sharded_state)
@@ -259,9 +258,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
             )
 
     def _install_topology_chooser(self) -> None:
-        self.auto = load_feature("topology choice")(
-            self.settings, self._handler, self.accelerator.is_main_process
-        )
+        self.auto = features.TopologyChooser(self.settings, self._handler, self.accelerator.is_main_process)
         self._handler.full_average_context = self.auto.avoid_slow_mean
 
     def turn_to_gossip(self, model: nn.Module) -> Any:
@@ -286,7 +283,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
     def _take_handler(self, handler: SyncHandler) -> None:
         handler.continue_from(self._handler)
         self._handler = handler
-        self.report.record.follow_handler(handler)
+        self.report.follow_handler(handler)
 
     def follow_handler(self, models: Sequence[nn.Module]) -> None:
         """Prepare these models and their optimizers again, for the run's new engine. Collective."""
@@ -296,7 +293,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
             self._synchronizers.follow_all_reduce(models)
         self.backend.follow_handler(self.settings)
         self._patches.follow_handler(self.auto, models)
-        self.report.record.follow_method(self.settings)
+        self.report.follow_method(self.settings)
 
     def follow_checkpoint(self, folder: Path, model: nn.Module) -> None:
         """Take up the gossip of a checkpoint of ``method="auto"``, before it is loaded. Collective."""

@@ -65,7 +65,8 @@ class BackwardAndReportPatches:
     @wraps_method(AcceleratorLayer.HANDLER, "backward")
     @_disable_dynamo
     def _backward(self, original: Method, loss: torch.Tensor, **kwargs: Any) -> None:
-        self._lifecycle.check_loop_before_backward(self._accelerator)
+        if self._lifecycle.has_pending_checks:
+            self._lifecycle.check_loop_before_backward(self._accelerator)
         self._handler.before_backward(loss, self._accelerator.scaler)
         with self._handler.backward_context(self._accelerator.sync_gradients):
             original(loss, **kwargs)

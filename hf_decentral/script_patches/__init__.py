@@ -23,7 +23,7 @@ import os
 import runpy
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from functools import cache, partial
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
@@ -31,6 +31,7 @@ from threading import Event
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
+from hf_decentral import features
 from hf_decentral.errors import exit_without_traceback
 from hf_decentral.hook.command import find_optim_flag
 from hf_decentral.hook.marker import WorkerMarker, mark_as_training_process, mark_worker
@@ -43,7 +44,6 @@ from hf_decentral.script_patches.process_groups import patch_process_groups
 from hf_decentral.script_patches.trainer_classes import patch_trainer_classes
 
 if TYPE_CHECKING:
-    from hf_decentral.features.same_batch.single_gpu.script import SingleGpuPatches
     from hf_decentral.script_patches.patches import ScriptPatches
 
 
@@ -106,25 +106,12 @@ def _should_warn_of_unused_settings(marker: WorkerMarker) -> bool:
     return not marker.is_subprocess and not os.path.exists(marker.receipt)
 
 
-@contextmanager
-def _adapt_to_same_batch(options: Mapping[str, str]) -> Iterator[SingleGpuPatches | None]:
-    """Yield the patches for a script that was written for one GPU; None without ``same_batch``."""
-    from hf_decentral.features.same_batch.single_gpu.seeds import find_script_seed
+def _find_script_seed(options: Mapping[str, str]) -> int | None:
+    """Return this worker's seed, given the flags before the script's name; None without ``same_batch``."""
+    from hf_decentral.job.config.script_seed import HASH_SEED, choose_script_seed
+    from hf_decentral.script_patches.flags import read_launch_settings
 
-    seed = find_script_seed(options)
-    if seed is None:
-        yield None
-        return
-    from hf_decentral.features.same_batch.single_gpu.script import SingleGpuPatches
-    from hf_decentral.features.same_batch.single_gpu.services import explain_missing_token
-
-    patches = SingleGpuPatches(seed, options)
-    try:
-        yield patches
-    except Exception as error:
-        if not patches.role.excuse(error):
-            explain_missing_token(error)
-            raise
+    return choose_script_seed(read_launch_settings(options), os.environ.get(HASH_SEED, ""))
 
 
 @contextmanager
@@ -161,7 +148,8 @@ def _patch_libraries_for_script(options: Mapping[str, str], script_args: Sequenc
     has_had_process_group = Event()
     call_after_import("torch", partial(_patch_torch_distributed, has_had_process_group))
     try:
-        with _adapt_to_same_batch(options) as single_gpu:
+        seed = _find_script_seed(options)
+        with nullcontext() if seed is None else features.adapt_single_gpu_script(seed, options) as single_gpu:
             call_when_imports_settle("torch", apply_patches_once)
             patch_trainer_classes()
             if single_gpu:
@@ -248,8 +236,6 @@ def main(words: Sequence[str] | None = None) -> None:
 
     hf_decentral's own errors are shown without a traceback.
     """
-    from hf_decentral.features.same_batch.single_gpu.seeds import find_script_seed, restart_with_hash_seed
-
     is_command_line = words is None
     words = list(sys.argv[1:] if words is None else words)
     parser = argparse.ArgumentParser(
@@ -270,9 +256,9 @@ def main(words: Sequence[str] | None = None) -> None:
     try:
         with exit_without_traceback():
             if is_command_line:
-                seed = find_script_seed(options)
+                seed = _find_script_seed(options)
                 if seed is not None:
-                    restart_with_hash_seed(seed, sys.argv[1:])
+                    features.restart_with_hash_seed(seed, sys.argv[1:])
             if parsed.m:
                 run_module(parsed.SCRIPT, script_args, options)
             else:

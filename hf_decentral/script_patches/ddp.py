@@ -18,7 +18,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from hf_decentral.features.auto.methods import SCRIPT_HOOK, find_compression_obstacle, stay_stock
+from hf_decentral import features
 from hf_decentral.job.checkpoint.disks import elect_one_writer_per_disk
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.job.config.sources import default_to_all_reduce, resolve_settings
@@ -31,6 +31,7 @@ from hf_decentral.script_patches.flags import DecentralFlagExtractor
 from hf_decentral.script_patches.methods import Method, replace_method
 from hf_decentral.sync.allreduce.reducer.owners import retire_synchronizers
 from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
+from hf_decentral.sync.handlers.state import SCRIPT_HOOK
 from hf_decentral.sync.replicas.ddp import comm_hook
 from hf_decentral.sync.replicas.initial_weights import replace_ddp_broadcast
 from hf_decentral.sync.replicas.managed_ddp import IS_DDP_MANAGED, mark_ddp_as_managed
@@ -75,7 +76,7 @@ def _find_obstacle(run: RunLifecycle, arguments: Mapping[str, Any]) -> str:
         return "DDP over a group of its own"
     if arguments.get("skip_all_reduce_unused_params"):
         return "DDP's skip_all_reduce_unused_params"
-    return find_compression_obstacle(run, arguments["module"])
+    return features.find_compression_obstacle(run, arguments["module"])
 
 
 class _ReplaceableCommHook:
@@ -160,7 +161,7 @@ class DDPPatches:
 
     def _stay_stock_for(self, obstacle: str) -> None:
         if obstacle and self._run is not None:
-            self._settings = stay_stock(self._run, self._settings, obstacle)
+            self._settings = features.stay_stock(self._run, self._settings, obstacle)
 
     def _register_comm_hook(
         self, original: Method, model: DistributedDataParallel, state: Any, hook: Method

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import mmap
 import os
+import sys
 import weakref
 from collections import Counter
 from collections.abc import Callable, MutableMapping
-from functools import partial
+from contextlib import nullcontext
+from functools import cached_property, partial
 from multiprocessing.process import BaseProcess
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch.distributed as dist
 from accelerate import Accelerator, PartialState
@@ -20,13 +22,8 @@ from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
+from hf_decentral import features
 from hf_decentral.errors import CheckpointError, LaunchError
-from hf_decentral.features.report import finish_reports
-from hf_decentral.features.sharded.deepspeed.script import (
-    EarlyZeroGroups,
-    follow_config_optimizer,
-    keep_accumadam,
-)
 from hf_decentral.hook.marker import mark_as_training_process
 from hf_decentral.job.checkpoint.folder import read_manifest
 from hf_decentral.job.config.settings import Settings, get_settings_from_flags
@@ -40,6 +37,7 @@ from hf_decentral.optimizers import ACCUMADAM_NAMES
 from hf_decentral.optimizers.accum_adam import AccumAdam
 from hf_decentral.plugin import launch
 from hf_decentral.plugin.backend import make_stock_settings
+from hf_decentral.plugin.backend_choice import find_deepspeed_plugin
 from hf_decentral.plugin.devices import should_use_cpu
 from hf_decentral.plugin.global_batch import refuse_same_batch_in_loop
 from hf_decentral.plugin.membership import count_gossiping_workers
@@ -47,11 +45,9 @@ from hf_decentral.plugin.optimizer import convert_to_accumadam
 from hf_decentral.plugin.plugin import _PLUGIN
 from hf_decentral.plugin.wrapping import CHECKPOINT_METHODS, is_patched
 from hf_decentral.script_patches.ddp import DDPPatches
-from hf_decentral.script_patches.deferred import call_when_imports_settle
+from hf_decentral.script_patches.deferred import call_after_import, call_when_imports_settle
 from hf_decentral.script_patches.flags import DecentralFlagExtractor
-from hf_decentral.script_patches.loop import UnmodifiedScriptPlugin
 from hf_decentral.script_patches.methods import Method, replace_method
-from hf_decentral.script_patches.plain_loop import PlainDDPLoopPatches
 from hf_decentral.sync.codecs.gradients.formats import PLAIN
 from hf_decentral.sync.gossip.registry import list_gossip_handles
 from hf_decentral.sync.replicas.parameters import get_params
@@ -59,6 +55,9 @@ from hf_decentral.utils.combinations import make_loop_not_fault_tolerant_error
 from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.patch_list import is_trainer_supported
 from hf_decentral.utils.progress_file import ProgressFile
+
+if TYPE_CHECKING:
+    from hf_decentral.script_patches.loop import UnmodifiedScriptPlugin
 
 # A function that turns a script's optimizer into AccumAdam, in place.
 _Converter = Callable[..., None]
@@ -89,7 +88,8 @@ class ScriptPatches:
         read_raw_settings_with_sources()
 
         call_when_imports_settle("transformers.training_args", self._patch_training_args)
-        EarlyZeroGroups(self._resolve_launch_settings, lambda: self._has_training_args)
+        call_after_import("deepspeed", self._patch_zero_init)
+        replace_method(Accelerator, "__init__", self._init_accelerator)
         replace_method(PartialState, "__init__", _init_partial_state_on_cpu_if_needed)
         for name in ("prepare", "prepare_model", "prepare_optimizer"):
             replace_method(Accelerator, name, self._attach_plugin_and_prepare)
@@ -104,7 +104,8 @@ class ScriptPatches:
 
     def report_and_warn_at_script_end(self, must_use_settings: bool = True) -> None:
         """Print the report at the script's end, and warn of unused settings."""
-        finish_reports()
+        if features.is_installed("report"):
+            features.finish_reports()
         if must_use_settings and not self._has_forked_worker_finished[0]:
             self._warn_if_settings_unused()
 
@@ -134,6 +135,21 @@ class ScriptPatches:
         plugins = [reference() for reference in self._plugins]
         return [plugin for plugin in plugins if plugin is not None]
 
+    @cached_property
+    def _early_zero_groups(self) -> features.EarlyZeroGroups:
+        return features.EarlyZeroGroups(self._resolve_launch_settings, lambda: self._has_training_args)
+
+    def _init_accelerator(self, original: Method, *args: Any, **kwargs: Any) -> None:
+        original(*args, **kwargs)
+        if find_deepspeed_plugin():
+            self._early_zero_groups.choose_for_accelerator()
+
+    def _patch_zero_init(self) -> None:
+        def init(original: Method, *args: Any, **kwargs: Any) -> None:
+            self._early_zero_groups.run_zero_init(original, *args, **kwargs)
+
+        replace_method(sys.modules["deepspeed"].zero.Init, "__init__", init)
+
     def _patch_training_args(self) -> None:
         if is_trainer_supported():
             from hf_decentral.trainer.arguments import DecentralizedArguments
@@ -152,8 +168,9 @@ class ScriptPatches:
         args.algorithm = args.algorithm or flags.get("algorithm")
         original(args)
         # Only now is DeepSpeed's config loaded, whose optimizer overrides the script's.
-        if _asks_for_accumadam(flags) and not self._flags.is_optim_a_flag:
-            follow_config_optimizer(args, flags["optim"].lower(), script_optim)
+        uses_deepspeed = getattr(args, "deepspeed_plugin", None) is not None
+        if uses_deepspeed and _asks_for_accumadam(flags) and not self._flags.is_optim_a_flag:
+            features.follow_config_optimizer(args, flags["optim"].lower(), script_optim)
 
     def _resolve_launch_settings(self) -> Settings:
         flags = self._flags.export_flags_to_environment()
@@ -192,11 +209,15 @@ class ScriptPatches:
         for item in objects:
             if isinstance(item, Optimizer) and not isinstance(item, AcceleratedOptimizer):
                 convert(item)
-        with keep_accumadam(objects, convert):
+        with features.keep_accumadam(objects, convert) if find_deepspeed_plugin() else nullcontext():
             return original(accelerator, *args, **kwargs)
 
     def _apply_launch_settings_to_loop(self, accelerator: Accelerator, objects: tuple[Any, ...]) -> bool:
         """Apply the launch settings to a loop's Accelerator, and return whether its methods were wrapped."""
+        # A Trainer's script loads neither of these.
+        from hf_decentral.script_patches.loop import UnmodifiedScriptPlugin
+        from hf_decentral.script_patches.plain_loop import PlainDDPLoopPatches
+
         flags = self._flags.export_flags_to_environment()
         has_called_decentralize = list_gossip_handles() and not self._plugins and not self._has_training_args
         if has_called_decentralize:

@@ -13,9 +13,11 @@ from dataclasses import dataclass
 from functools import partial, wraps
 from typing import Any
 
+from accelerate.utils import parse_flag_from_env
 from transformers import Seq2SeqTrainingArguments, TrainingArguments
 from transformers.training_args import OptimizerNames
 
+from hf_decentral import features
 from hf_decentral.errors import SettingsError, unknown_name_error
 from hf_decentral.hook.marker import is_script_patched
 from hf_decentral.job.config.options import option
@@ -35,7 +37,6 @@ from hf_decentral.optimizers import (
     choose_warmup,
     table,
 )
-from hf_decentral.plugin.backend_choice import check_nodes_before_model_loads
 from hf_decentral.plugin.devices import should_use_cpu
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.utils.log import print_notice_once, warn_once
@@ -96,7 +97,10 @@ class DecentralizedArguments(SettingFlags):
         if is_ours:
             self.optim = name
 
-        check_nodes_before_model_loads(self, resolve_training_settings(self))
+        settings = resolve_training_settings(self)
+        uses_fsdp = getattr(self, "fsdp", None) or parse_flag_from_env("ACCELERATE_USE_FSDP")
+        if uses_fsdp or getattr(self, "deepspeed_plugin", None):
+            features.check_nodes_before_model_loads(self, settings)
 
     def __repr__(self) -> str:
         return str(self)  # TrainingArguments.__str__ hides Hub tokens.

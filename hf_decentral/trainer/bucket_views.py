@@ -7,11 +7,11 @@ from typing import cast
 
 from transformers import Trainer
 
-from hf_decentral.features.balance.heads import is_defined_in, is_method_defined_in
 from hf_decentral.sync.codecs.gradients.formats import is_quantized
 from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.own_code import LIBRARIES, find_custom_callback, find_custom_layer
+from hf_decentral.trainer.upstream import is_defined_in, is_method_defined_in
 
 # A script can override these methods. They run while gradients exist, or create code that does.
 _METHODS = (

@@ -7,38 +7,13 @@ from collections.abc import Sequence
 from itertools import zip_longest
 from typing import Any
 
+import torch
 from torch import Tensor
-from transformers import TrainerCallback
 
 from hf_decentral.plugin.plugin import DecentralizedPlugin
-from hf_decentral.tools.experiments.meter import ThroughputMeter, estimate_consensus_distance
-
-
-class StepTimer(TrainerCallback):
-    """Times a Trainer's steps, without evaluations and checkpoints."""
-
-    def __init__(self, plugin: DecentralizedPlugin) -> None:
-        self.meter = ThroughputMeter(plugin)
-        self._is_running = False
-
-    def on_step_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        """Start timing training steps, unless the timer is already running."""
-        if not self._is_running:
-            self.meter.start(state.global_step)
-            self._is_running = True
-
-    def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        """Pause the timer before an evaluation or checkpoint; before a log entry, only update its totals."""
-        pauses = control.should_evaluate or control.should_save or control.should_training_stop
-        if self._is_running and pauses:
-            self.meter.stop(state.global_step)
-            self._is_running = False
-        elif self._is_running and control.should_log:
-            self.meter.update_totals(state.global_step)
-
-    def on_epoch_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        """Pause the timer before the evaluation or checkpoint at the end of an epoch."""
-        self.on_step_end(args, state, control)
+from hf_decentral.sync.gossip.reads.patches import use_local_weights
+from hf_decentral.sync.replicas.parameters import count_ranks_holding_same_shard, get_params, to_local
+from hf_decentral.utils.log import warn_once
 
 
 class WorkerMetrics:
@@ -136,3 +111,43 @@ class WorkerMetrics:
         entry = self.entry
         self.entry = {}
         return entry
+
+
+@torch.no_grad()
+@use_local_weights()
+def estimate_consensus_distance(plugin: DecentralizedPlugin) -> float:
+    """Estimate the RMS distance of the workers' weights from their mean by random projection. Collective.
+
+    The exact value would take an All-Reduce of the whole model. The estimate sends only 2 kB, and does not
+    disturb gossip in progress. Its standard error is under 5 % if the workers' differences are spread over
+    many parameters. The first result that is not finite gives a warning.
+    """
+    if not plugin.handler.measures_distance:
+        return float("nan")
+    handles = plugin.handles
+    if not handles or plugin.workers == 1:
+        return 0.0
+    from hf_decentral.sync.gossip.schedule import SKETCH_WIDTH, RandomProjection  # only gossip needs it
+
+    transport = handles[0].transport
+    sketcher = RandomProjection()
+    sketch = torch.zeros((1, SKETCH_WIDTH), dtype=torch.float64, device=plugin.accelerator.device)
+    params = (p for handle in handles for p in handle.slices.list_slices(get_params(handle.optimizer)))
+    for number, p in enumerate(dict.fromkeys(params)):
+        if p.requires_grad:
+            sketcher.add_to_sketch(
+                to_local(p).flatten()[None],
+                number,
+                sketch,
+                count_ranks_holding_same_shard(p, len(transport.shard_group)) ** -0.5,
+            )
+    sketches = torch.cat(transport.gather(sketch.cpu()))  # one message, where two means take many round trips
+    squared = float((sketches - sketches.mean(0)).square().sum(1).mean())
+    distance = float(sum(transport.gather_in_shard_group(squared)) ** 0.5)
+    if not math.isfinite(distance):  # the Trainer's log hides a loss that is not finite
+        warn_once(
+            "The consensus distance is not finite: a worker's weights are NaN or infinite, and training will "
+            "not recover. Stop the run, and resume an earlier checkpoint with a lower learning rate. If this "
+            "is the first log line, check the loaded model; ZeRO-3 on CPUs needs DeepSpeed 0.19.8 or newer."
+        )
+    return distance

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import os
-from functools import partial
 from typing import Any, cast
 
 import torch
@@ -14,10 +13,8 @@ from transformers import TrainerState
 from transformers.trainer import Trainer
 from transformers.trainer_utils import has_length
 
+from hf_decentral import features
 from hf_decentral.errors import DataError
-from hf_decentral.features.comparison.arguments import LIBRARIES, describe_arguments, list_custom_arguments
-from hf_decentral.features.comparison.hyperparameters import describe_training
-from hf_decentral.features.comparison.machines import is_dealt
 from hf_decentral.job.checkpoint.disks import Gather
 from hf_decentral.plugin.global_batch import (
     BatchFactors,
@@ -33,7 +30,6 @@ from hf_decentral.utils.combinations import SAME_BATCH
 from hf_decentral.utils.launched import is_under_our_launcher
 
 logger = logging.getLogger(__name__)
-TRAINING_DATA = "the training data"
 
 
 def check_has_samples_and_sync_output_dir(args: Any, data: Any, gather: Gather) -> None:
@@ -66,20 +62,6 @@ def check_has_samples_and_sync_output_dir(args: Any, data: Any, gather: Gather) 
         args.output_dir = folder
 
 
-def get_datasets_by_name(trainer: Trainer) -> dict[str, object]:
-    """Return a Trainer's training and evaluation data sets, by their names in a message."""
-    datasets: dict[str, object] = {}
-    for name, given in (
-        (TRAINING_DATA, trainer.train_dataset),
-        ("the evaluation data", trainer.eval_dataset),
-    ):
-        if isinstance(given, dict):  # as a DatasetDict is
-            datasets |= {f"{name} {part!r}": dataset for part, dataset in given.items()}
-        else:
-            datasets[name] = given
-    return datasets
-
-
 def check_machines_train_alike(trainer: Trainer, loader: Any) -> None:
     """Compare the machines' data, tokenizers and hyperparameters, and make them shuffle alike. Collective.
 
@@ -87,7 +69,6 @@ def check_machines_train_alike(trainer: Trainer, loader: Any) -> None:
         MismatchError: on all workers, if a difference would spoil the result.
     """
     plugin = cast(PluginTrainer, trainer).plugin
-    args = trainer.args
     if plugin.handler.state.machines.names_by_first_rank:
         # The sampler starts from `seed`, which may differ, and each worker takes its share of that order.
         batches = getattr(getattr(loader, "batch_sampler", None), "batch_sampler", None)
@@ -96,27 +77,8 @@ def check_machines_train_alike(trainer: Trainer, loader: Any) -> None:
         if isinstance(sampler, SeedableRandomSampler) and seeds[0] is not None:
             sampler.initial_seed = seeds[0]
 
-    datasets = get_datasets_by_name(trainer)
-    deals_training = is_dealt(loader) or plugin.elastic is not None
-    # An evaluation outside train() compares its own data. Under --elastic, each machine evaluates alone.
-    evaluates = (args.eval_strategy != "no" or args.eval_on_start) and plugin.elastic is None
-    deals_evaluation = evaluates and not args.accelerator_config.dispatch_batches  # type: ignore[union-attr]
-    deals_evaluation = deals_evaluation and not is_overridden(trainer, "get_eval_dataloader", LIBRARIES)
-    dealt = {
-        name: dataset
-        for name, dataset in datasets.items()
-        if (deals_training if name.startswith(TRAINING_DATA) else deals_evaluation)
-    }
-
-    tokenizers = trainer.processing_class, trainer.data_collator
-    comparison = plugin.lifecycle.comparison
-    comparison.describe_arguments = partial(describe_arguments, args, bool(trainer.accelerator._dataloaders))
-    comparison.custom_arguments = list_custom_arguments(args)
-    model = cast(PluginTrainer, trainer).model
-    describe_hyperparameters = partial(
-        describe_training, [model], [trainer.optimizer], [trainer.lr_scheduler]
-    )
-    comparison.compare_data(datasets, dealt, tokenizers, plugin.handler.gather, describe_hyperparameters)
+    if plugin.lifecycle.comparison is not None:
+        features.compare_trainers(trainer, loader, plugin.lifecycle.comparison)
 
 
 def find_global_batch_factors(trainer: PluginTrainer, loader: object) -> BatchFactors | None:
@@ -150,12 +112,10 @@ def report_global_batch(trainer: PluginTrainer, loader: object) -> None:
     if (
         not accepts_same_batch
         and is_under_our_launcher()
+        and features.is_installed("same_batch")
         and not plugin.settings.has_one_worker(plugin.processes)
     ):
-        # The import is local, since it loads features/balance/, which the other runs do not need.
-        from hf_decentral.features.same_batch.trainer import would_accept_same_batch
-
-        accepts_same_batch = would_accept_same_batch(trainer, loader)
+        accepts_same_batch = features.would_accept_same_batch(trainer, loader)
     batch = describe_global_batch(plugin.settings, factors, plugin.workers, accepts_same_batch)
     plugin.report.announce_batch(f"Global batch: {batch}.")
 

@@ -9,6 +9,8 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from hf_decentral.trainer.heads import Divisor, find_loss_divisor
+
 # The names of autograd's nodes for torch's loss functions and means, and for what does not rescale a loss.
 _PLAIN_LOSS = re.compile(r"(\w*Loss\w*|BinaryCrossEntropy\w*|Mean)Backward\d")
 _SAME_SCALE = re.compile(r"(Add|Sum|Neg|ToCopy|Clone|View|Squeeze)Backward\d")
@@ -51,8 +53,6 @@ def call_if_count_is_ignored(
         wrapped: the model inside the wrappers with which it trains.
         if_used: is called instead if the model is seen to divide by the count.
     """
-    from hf_decentral.features.balance.heads import Divisor, find_loss_divisor
-
     divisor = find_loss_divisor(model)
     if divisor is Divisor.LABELS:
         callback()

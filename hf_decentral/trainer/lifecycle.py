@@ -15,7 +15,7 @@ from hf_decentral.trainer.checkpoints.read import states
 from hf_decentral.trainer.checkpoints.read.train_calls import TrainCall
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.own_code import find_unknown_code
-from hf_decentral.trainer.parts import InstalledFeatures
+from hf_decentral.trainer.parts import TrainerParts
 from hf_decentral.trainer.residuals import QuantizationResidualCache
 from hf_decentral.utils.launched import declare_checkpoint_folder
 from hf_decentral.utils.log import warn_once
@@ -30,9 +30,9 @@ class TrainerLifecycle:
     It keeps no reference to the plugin, since each trial of a hyperparameter search attaches a new one.
     """
 
-    def __init__(self, trainer: PluginTrainer, features: InstalledFeatures) -> None:
+    def __init__(self, trainer: PluginTrainer, parts: TrainerParts) -> None:
         self._trainer = trainer
-        self._features = features
+        self._parts = parts
         self._residuals = QuantizationResidualCache()
         self._has_compared_settings = False
 
@@ -54,7 +54,7 @@ class TrainerLifecycle:
 
         try:
             self._record_unknown_code()  # It decides whether a checkpoint's stream is taken up.
-            with self._features.loader.resume(resume_from_checkpoint) as call:
+            with self._parts.loader.resume(resume_from_checkpoint) as call:
                 self._match_optimizer_to_checkpoint(call.checkpoint, gather)
                 self._begin_train_call(call.checkpoint)
                 with trainer.plugin.translate_errors(), self._watch_training(call, *args, **kwargs):
@@ -78,7 +78,7 @@ class TrainerLifecycle:
 
         trainer = self._trainer
         trainer._report_global_batch(loader)
-        self._features.batches.resume_iterable_dataset(loader, checkpoint)
+        self._parts.batches.resume_iterable_dataset(loader, checkpoint)
         if trainer.accelerator.device.type == "cuda" and not trainer._is_plain_ddp:
             from hf_decentral.trainer.bucket_views import use_bucket_views_if_safe
 
@@ -93,19 +93,20 @@ class TrainerLifecycle:
         tell_accumadam_total_steps(trainer.optimizer, max_steps)
         # accelerator.prepare() would start the run too, but a second train() does not call it.
         plugin.lifecycle.start(trainer.model, trainer.accelerator.device)
+        plugin.report.record_global_step(trainer.state.global_step)
         data.check_machines_train_alike(trainer, loader)
         losses.watch_loss_factor(trainer)
         self._residuals.restore(plugin.handler, trainer.model)
         trainer._worker_metrics.reset_counters(plugin)
-        self._features.saver.record_layout_and_check_disk_space()
+        self._parts.saver.record_layout_and_check_disk_space()
         return prepared
 
     def finalize_training(self, original: Method, /, *args: Any, **kwargs: Any) -> Any:
         """Finish training, leaving the averaged weights (or the best checkpoint) in every worker's model."""
         trainer = self._trainer
         # The first epoch finishes a resumed step, but a resumed run may have had no epoch left.
-        self._features.resumed_step.finish()
-        self._features.loader.share_best_checkpoint()
+        self._parts.resumed_step.finish()
+        self._parts.loader.share_best_checkpoint()
         if not trainer._is_plain_ddp:
             if trainer.plugin.handler.replicas_differ:
                 losses.correct_unlogged_loss(trainer)
@@ -113,7 +114,7 @@ class TrainerLifecycle:
             trainer.plugin.average_parameters()
 
         # With save_total_limit=1 the stock method deletes a checkpoint, which has to happen on each disk.
-        with self._features.saver.set_should_save_on_writer_ranks():
+        with self._parts.saver.set_should_save_on_writer_ranks():
             return original(*args, **kwargs)
 
     def _record_unknown_code(self) -> None:
@@ -149,16 +150,16 @@ class TrainerLifecycle:
                 trainer.model_wrapped = trainer.model
             return
         self._residuals.store(trainer.plugin.handler, None if checkpoint else trainer.optimizer)
-        self._features.batches.forget_end_of_data()
+        self._parts.batches.forget_end_of_data()
         trainer.model_wrapped = trainer.model
 
     @contextmanager
     def _watch_training(
         self, call: TrainCall, trial: Any = None, ignore_keys_for_eval: Any = None, **_: Any
     ) -> Iterator[None]:
-        """Tell the features that ``train()`` runs in this context. It passes its own arguments on."""
+        """Tell the parts that ``train()`` runs in this context. It passes its own arguments on."""
         with (
-            self._features.resumed_step.watch(call.checkpoint, ignore_keys_for_eval),
-            self._features.save_triggers.watch_signals_and_lost_machines(call, trial),
+            self._parts.resumed_step.watch(call.checkpoint, ignore_keys_for_eval),
+            self._parts.save_triggers.watch_signals_and_lost_machines(call, trial),
         ):
             yield

@@ -14,9 +14,9 @@ from transformers import EarlyStoppingCallback, Trainer, TrainerCallback
 from transformers.trainer_callback import CallbackHandler, TrainerControl, TrainerState
 
 from hf_decentral.errors import MismatchError, PeerLost
-from hf_decentral.features.balance.heads import STOCK
 from hf_decentral.job.checkpoint.disks import Gather
 from hf_decentral.plugin.plugin import DecentralizedPlugin
+from hf_decentral.trainer.upstream import STOCK
 
 if TYPE_CHECKING:
     from hf_decentral.plugin.followers import WeightCopyTracker

@@ -13,11 +13,11 @@ import transformers.trainer
 from torch import Tensor
 from transformers import Trainer
 
-from hf_decentral.features.balance.heads import STOCK, is_defined_in
 from hf_decentral.job.checkpoint.disks import Gather
 from hf_decentral.sync.gossip.clipping import shares_estimates
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.label_count import call_if_count_is_ignored
+from hf_decentral.trainer.upstream import STOCK, is_defined_in
 from hf_decentral.utils.log import warn_once_per_terminal
 from hf_decentral.utils.method_wrappers import Method, TrainerLayer, install_wrappers, wraps_method
 from hf_decentral.utils.patching import temporarily_set_attributes

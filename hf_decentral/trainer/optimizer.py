@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 
 from accelerate.optimizer import AcceleratedOptimizer
 
-from hf_decentral.features.report.start_line import get_optimizer_class_name, list_nested_optimizers
 from hf_decentral.job.checkpoint.folder import read_manifest
 from hf_decentral.migrations import has_accumadam_replaced_optimizer
 from hf_decentral.optimizers import PAPERS_RULE, describe_rule, describe_window, table
@@ -18,7 +17,11 @@ from hf_decentral.optimizers.accum_adam import AccumAdam, warn_if_checkpoint_ove
 from hf_decentral.optimizers.muon_adamw import MuonAdamW
 from hf_decentral.plugin.membership import count_gossiping_workers
 from hf_decentral.plugin.optimizer import convert_to_accumadam
-from hf_decentral.sync.replicas.parameters import has_pretrained_weights
+from hf_decentral.sync.replicas.parameters import (
+    get_optimizer_class_name,
+    has_pretrained_weights,
+    list_nested_optimizers,
+)
 from hf_decentral.trainer import arguments
 from hf_decentral.trainer.checkpoints.read import states
 from hf_decentral.utils.log import join_lines, warn_once

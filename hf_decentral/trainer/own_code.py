@@ -10,8 +10,8 @@ from torch import nn
 from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimizer_pre_hooks
 from transformers import Trainer, TrainerCallback
 
-from hf_decentral.features.balance.heads import STOCK, is_defined_in, is_method_defined_in
-from hf_decentral.trainer.upstream import is_trl_trainer
+from hf_decentral import features
+from hf_decentral.trainer.upstream import STOCK, is_defined_in, is_method_defined_in, is_trl_trainer
 
 LIBRARIES = (*STOCK, "torch.", "accelerate.", "peft.", "trl.", "bitsandbytes.", "kernels.")
 
@@ -43,9 +43,7 @@ def find_unknown_code(trainer: Trainer) -> str:
     libraries: tuple[str, ...] = _LOOP_LIBRARIES
     bases = type(trainer).__mro__
     if is_trl_trainer(trainer):
-        from hf_decentral.features.trl.table import is_version_tested
-
-        if not is_version_tested():
+        if not features.is_trl_version_tested():
             return "this version of TRL"
         libraries += _TESTED_TRL
 

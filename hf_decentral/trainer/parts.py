@@ -1,7 +1,7 @@
-"""The list of the features that a run adds to its Trainer.
+"""Give a Trainer the parts that its run needs.
 
 Most of them wrap methods of the Trainer instance. ``TrainerLayer`` in ``utils/method_wrappers.py`` says which
-wrapper surrounds which. Optional features are imported only by the runs that use them.
+wrapper surrounds which.
 """
 
 from __future__ import annotations
@@ -10,8 +10,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
+from hf_decentral import features
 from hf_decentral.job.config.values import EQUAL
-from hf_decentral.plugin.backend_choice import find_zero_groups
+from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.trainer import averaged_weights, reporting
 from hf_decentral.trainer.batches import BatchLockstep
 from hf_decentral.trainer.checkpoints.read.loader import CheckpointLoader
@@ -31,8 +32,8 @@ if TYPE_CHECKING:
     from hf_decentral.features.trl.interface import TrlTrainer
 
 
-class InstalledFeatures(NamedTuple):
-    """The features that the Trainer's overrides call."""
+class TrainerParts(NamedTuple):
+    """The parts that the Trainer's overrides call."""
 
     batches: BatchLockstep
     saver: TrainerCheckpoints
@@ -44,23 +45,18 @@ class InstalledFeatures(NamedTuple):
 def install_before_init(trainer: PluginTrainer) -> None:
     """Wrap the methods that the constructors of the Trainer's base classes call."""
     if is_trl_trainer(trainer):
-        from hf_decentral.features.trl import patches as trl_patches
-
-        trl_patches.patch_before_init(cast("TrlTrainer", trainer))
+        features.patch_trl_before_init(cast("TrlTrainer", trainer))
     install_plugin_fallback(trainer)
 
 
-def install_features(
-    trainer: PluginTrainer, batches: BatchLockstep, saver: TrainerCheckpoints
-) -> InstalledFeatures:
-    """Install each feature that this run needs, once the Trainer has its Accelerator and its plugin."""
+def install_parts(trainer: PluginTrainer, batches: BatchLockstep, saver: TrainerCheckpoints) -> TrainerParts:
+    """Install each part that this run needs, once the Trainer has its Accelerator and its plugin."""
     plugin = trainer.plugin
     settings = plugin.settings
     replaces_ddp = not trainer._is_plain_ddp
     may_gossip = replaces_ddp and (plugin.handler.replicas_differ or settings.chooses_method)
-    splits_one_batch = settings.same_batch and not settings.has_one_worker(plugin.processes)
 
-    # Every run has these features.
+    # Every run has these.
     reporting.remove_printers_on_ssh_machine(trainer.callback_handler.callbacks)
     batches.wrap_get_batch_samples()
     install_wrappers(trainer, partial(_run_evaluation_loop, trainer))
@@ -71,19 +67,18 @@ def install_features(
     resumed_step = ResumedStep(trainer, saver, save_triggers, step_end)
     install_wrappers(trainer, saver.save_model, loader.load_any_weights, loader.load_best_weights)
 
-    # The next features serve runs that replace DDP's All-Reduce. Those for gossip wait until a run gossips.
+    # The next ones serve runs that replace DDP's All-Reduce. Those for gossip wait until a run gossips.
     # The look-ahead is for runs that reduce gradients, which includes an elastic run with plain DDP.
     before_step: Callable[[], None] = _do_nothing
     if may_gossip:
+        install_for_gossip(trainer)
+    if may_gossip and (plugin.is_choosing or is_stream(settings.averaging)):
         streamed_gossip = StreamedGossipPatches(trainer)
         streamed_gossip.wrap_step_start()
         before_step = streamed_gossip.receive_fragments_and_postpone_send
-        install_for_gossip(trainer)
-    if replaces_ddp and find_zero_groups():
-        from hf_decentral.features.sharded.deepspeed.trainer import ZeroTrainerPatches
-
-        # DeepSpeed steps inside backward, before any callback, so these patches call before_step instead.
-        ZeroTrainerPatches(trainer, before_step).install(loader)
+    if replaces_ddp and plugin.backend.steps_in_backward:
+        # DeepSpeed steps before any callback, so these patches call before_step instead.
+        features.ZeroTrainerPatches(trainer, before_step).install(loader)
         before_step = _do_nothing
     if replaces_ddp:
         _install_synced_callbacks(trainer, before_step, may_gossip)
@@ -94,26 +89,18 @@ def install_features(
     if replaces_ddp or (plugin.elastic and plugin.handler.reduces_gradients):
         averaged_weights.install_for_training(trainer)
 
-    # The Trainer's class or a setting asks for these.
+    # The Trainer's class or a setting asks for these features.
     if is_trl_trainer(trainer):
-        from hf_decentral.features.trl import patches as trl_patches
-
-        trainer._deferred_metrics = trl_patches.patch_after_init(cast("TrlTrainer", trainer))
-    if settings.balance != EQUAL or splits_one_batch:
-        from hf_decentral.features.balance.trainer import BalancedTrainerPatches
-
-        BalancedTrainerPatches(trainer).install()
+        trainer._deferred_metrics = features.patch_trl_after_init(cast("TrlTrainer", trainer))
+    if settings.same_batch and not settings.has_one_worker(plugin.processes):
+        features.SameBatchPatches(trainer).install()
+    elif settings.balance != EQUAL:
+        features.BalancedTrainerPatches(trainer).install()
     if plugin.elastic is not None:
-        from hf_decentral.features.elastic.trainer import ElasticTrainerPatches
-
-        ElasticTrainerPatches(trainer, plugin.elastic, loader, save_triggers, resumed_step).install()
-    if splits_one_batch:
-        from hf_decentral.features.same_batch.trainer import SameBatchPatches
-
-        SameBatchPatches(trainer).install()
+        features.ElasticTrainerPatches(trainer, plugin.elastic, loader, save_triggers, resumed_step).install()
 
     reporting.install_timers(trainer)
-    return InstalledFeatures(batches, saver, loader, save_triggers, resumed_step)
+    return TrainerParts(batches, saver, loader, save_triggers, resumed_step)
 
 
 # This is no override, since Unsloth and axolotl read the method's source and replace it in the class.

@@ -5,7 +5,8 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
-from hf_decentral.plugin.backend_choice import keep_optimizer_under_deepspeed
+from hf_decentral import features
+from hf_decentral.plugin.backend_choice import find_deepspeed_plugin
 from hf_decentral.plugin.plugin import _PLUGIN
 from hf_decentral.trainer import arguments
 from hf_decentral.trainer.interface import PluginTrainer
@@ -26,8 +27,8 @@ def attach_plugin(trainer: PluginTrainer) -> None:
     plugin.handler.state.has_trainer = True
     if args.auto_find_batch_size or args.n_gpu > 1:
         plugin.handler.state.gossip_obstacle = "DataParallel" if args.n_gpu > 1 else "auto_find_batch_size"
-    if arguments.is_our_optimizer(args.optim):
-        keep_optimizer_under_deepspeed(args.optim)
+    if arguments.is_our_optimizer(args.optim) and find_deepspeed_plugin():
+        features.keep_optimizer_under_deepspeed(args.optim)
     arguments.warn_of_all_reduce_or_fsdp_fallback(plugin, args)
 
     if plugin.handler.replicas_differ and plugin.workers > 1 and args.auto_find_batch_size:

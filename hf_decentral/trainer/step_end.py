@@ -14,12 +14,11 @@ from typing import Any, cast
 
 from torch import Tensor
 
-from hf_decentral.features.balance.heads import STOCK, is_defined_in
 from hf_decentral.trainer import losses
 from hf_decentral.trainer.checkpoints.write.triggers import SaveTriggers
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.lockstep import sync_control_flags_after
-from hf_decentral.trainer.upstream import is_overridden
+from hf_decentral.trainer.upstream import STOCK, is_defined_in, is_overridden
 from hf_decentral.utils.method_wrappers import (
     Method,
     TrainerLayer,
@@ -55,7 +54,6 @@ class StepEnd:
     def _end_step(self, original: Method, *args: Any, **kwargs: Any) -> None:
         """Log, evaluate and save as due; then save and exit if a signal has arrived."""
         check_trainer_attributes(self._trainer, TRAINING_LOOP_ATTRIBUTES)
-        self._trainer.plugin.report.record_global_step(self._trainer.state.global_step)
         self._save_triggers.update_position_and_check_signal()
         self._log_save_evaluate(original, *args, **kwargs)
         self._write_progress_file()

@@ -1,10 +1,10 @@
 """Trainers of transformers whose workers are synchronized by the plugin's handler.
 
-Each override calls the module that owns its job. features.py lists the wrappers that a run sets on the
+Each override calls the module that owns its job. parts.py lists the wrappers that a run sets on the
 instance besides. With plain All-Reduce, or one worker, training is that of the stock Trainer.
 
 After a machine failure, checkpoints/rescue/last_step.py copies the Trainer and replaces only its
-``_checkpoint_saver``. So the overrides that write files must use that one: ``_decentral_features`` would
+``_checkpoint_saver``. So the overrides that write files must use that one: ``_decentral_parts`` would
 still belong to the original Trainer.
 """
 
@@ -23,8 +23,7 @@ from hf_decentral.job.checkpoint.source import Source
 from hf_decentral.optimizers import table
 from hf_decentral.plugin.launch import check_accelerate_prepares_model
 from hf_decentral.plugin.plugin import DecentralizedPlugin
-from hf_decentral.trainer import arguments, data, lockstep, upstream
-from hf_decentral.trainer import parts as features
+from hf_decentral.trainer import arguments, data, lockstep, parts, upstream
 from hf_decentral.trainer.averaged_weights import use_averaged_weights
 from hf_decentral.trainer.batches import BatchLockstep
 from hf_decentral.trainer.checkpoints.write.writer import TrainerCheckpoints
@@ -73,15 +72,15 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         self._deferred_metrics: DeferredMetrics | None = None
         self._decentral_batches = BatchLockstep(trainer)
         self._checkpoint_saver = TrainerCheckpoints(trainer)
-        features.install_before_init(trainer)
+        parts.install_before_init(trainer)
 
         super().__init__(*args, **kwargs)
         if not self._is_plain_ddp:
             check_accelerate_prepares_model(self.model)
         upstream.warn_if_loss_is_divided_twice(self)
 
-        installed = features.install_features(trainer, self._decentral_batches, self._checkpoint_saver)
-        self._decentral_features = installed
+        installed = parts.install_parts(trainer, self._decentral_batches, self._checkpoint_saver)
+        self._decentral_parts = installed
         self._decentral_lifecycle = TrainerLifecycle(trainer, installed)
 
     def create_accelerator_and_postprocess(self) -> None:
@@ -129,7 +128,7 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
     def _run_epoch(self, *args: Any, **kwargs: Any) -> None:
         # A resumed run first makes up for a postponed evaluation, whose callbacks may end the training. The
         # epoch is then skipped, since the stock Trainer would take one more step.
-        if not self._decentral_features.resumed_step.has_ended_training:
+        if not self._decentral_parts.resumed_step.has_ended_training:
             super()._run_epoch(*args, **kwargs)
 
     def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:
@@ -214,7 +213,7 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
     def _save_checkpoint(self, model: Any, trial: Any = None, *args: Any, **kwargs: Any) -> None:
         # Under gossip, a wrapper on the instance has already opened the save, around any subclass's override.
         # Otherwise this call opens it, as when a script calls this method directly.
-        save_triggers = self._decentral_features.save_triggers
+        save_triggers = self._decentral_parts.save_triggers
         save_triggers.run_inside_save(self._save_stock_checkpoint, model, trial, *args, **kwargs)
 
     def _save_stock_checkpoint(self, *args: Any, **kwargs: Any) -> None:
@@ -235,17 +234,17 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
 
     @_skip_override_under_plain_ddp
     def _load_from_checkpoint(self, resume_from_checkpoint: str, model: Any = None) -> None:
-        loader = self._decentral_features.loader
+        loader = self._decentral_parts.loader
         loader.load_model(super()._load_from_checkpoint, resume_from_checkpoint, model)
 
     def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
         if checkpoint is not None:
-            self._decentral_features.loader.load_optimizer(super()._load_optimizer_and_scheduler, checkpoint)
+            self._decentral_parts.loader.load_optimizer(super()._load_optimizer_and_scheduler, checkpoint)
 
     @_skip_override_under_plain_ddp
     def _load_scaler(self, checkpoint: str | None) -> None:
         # Where each worker has loaded its own state, that included its scaler.
-        if checkpoint is None or self._decentral_features.loader.source is not Source.WORKER_STATES:
+        if checkpoint is None or self._decentral_parts.loader.source is not Source.WORKER_STATES:
             super()._load_scaler(checkpoint)
 
 

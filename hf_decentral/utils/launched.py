@@ -153,3 +153,8 @@ def append_output(outputs: Path, path: str | os.PathLike[str], **details: object
     # FileIO bypasses open(), which is patched under same_batch.
     with suppress(OSError), io.FileIO(outputs, "a") as file:
         file.write(f"{json.dumps(entry)}\n".encode())
+
+
+def get_elastic_flag() -> str:
+    """Return the flag with which the user has asked for fault-tolerant training."""
+    return "--elastic" if read_launch_info().names else "--lighthouse"

@@ -13,7 +13,8 @@ def make_lazy_getattr(package: str, submodules: Mapping[str, str]) -> Callable[[
     Args:
         package: the package's ``__name__``.
         submodules: the submodule that defines each name, or "" if the name is a submodule itself. A module
-            outside the package has its full name, which starts with ``hf_decentral.``.
+            outside the package has its full name, which starts with ``hf_decentral.``. If that ends with the
+            name, the name stands for the module.
     """
 
     def import_name(name: str) -> Any:
@@ -22,7 +23,8 @@ def make_lazy_getattr(package: str, submodules: Mapping[str, str]) -> Callable[[
         if not submodules[name]:
             return import_module(f"{package}.{name}")
         if submodules[name].startswith("hf_decentral."):
-            return getattr(import_module(submodules[name]), name)
+            module = import_module(submodules[name])
+            return module if module.__name__.endswith(f".{name}") else getattr(module, name)
         return getattr(import_module(f"{package}.{submodules[name]}"), name)
 
     return import_name

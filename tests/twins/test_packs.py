@@ -11,9 +11,9 @@ import torch
 from transformers import PrinterCallback, TrainerCallback
 
 from hf_decentral import AccumAdamW, DecentralizedTrainer, DecentralizedTrainingArguments
-from hf_decentral.features.report.start_line import list_nested_optimizers
 from hf_decentral.job.config import settings
 from hf_decentral.optimizers import accum_members
+from hf_decentral.sync.replicas.parameters import list_nested_optimizers
 from tests.cells import both_parts
 from tests.features.elastic import hosts
 from tests.features.sharded.backends import jobs

@@ -12,8 +12,8 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.testing import assert_close
 
 from hf_decentral import QuantizedAllReduce
-from hf_decentral.features.balance.collectives import CollectiveWatch
 from hf_decentral.sync.transport.frames import FrameExchange
+from hf_decentral.sync.transport.interception import CollectiveWatch
 from hf_decentral.sync.transport.small_collectives import shorten_small_collectives
 
 

@@ -6,15 +6,11 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Any
 
+from hf_decentral.job.checkpoint.folder import CHOSEN_FOR
 from hf_decentral.job.config.strategy import ALLREDUCE
-from hf_decentral.job.planner.ranking import Choice
 from hf_decentral.sync.codecs.gradients.formats import PLAIN
 from hf_decentral.sync.gossip.averaging import is_stream
-from hf_decentral.sync.handlers.state import NEGLIGIBLE_SENDING_SECONDS, RunState
-
-CHOSEN_FOR = "chosen_for"
-"""The manifest's entry on the conditions of the choice. It is None if the user has named the method."""
-CHANGED_LINK_RATIO = 2.0  # two tests of one link differ by less
+from hf_decentral.sync.handlers.state import CHANGED_LINK_RATIO, NEGLIGIBLE_SENDING_SECONDS, Choice, RunState
 
 
 def describe_conditions(state: RunState) -> dict[str, Any]:

@@ -8,7 +8,7 @@ from typing import NamedTuple, Protocol
 import torch
 
 from hf_decentral.features.auto.lookout import Rows
-from hf_decentral.job.planner.ranking import Choice
+from hf_decentral.sync.handlers.state import Choice
 from hf_decentral.sync.transport.link_test import LinkBandwidth
 from hf_decentral.utils.log import format_seconds, format_with_unit
 

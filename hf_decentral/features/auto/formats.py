@@ -18,7 +18,7 @@ from hf_decentral.features.auto.engine import Candidate, Job, describe_step
 from hf_decentral.features.auto.lookout import Lookout, Rows
 from hf_decentral.features.auto.rule import Chooser
 from hf_decentral.job.config.strategy import ALLREDUCE
-from hf_decentral.job.planner.ranking import SAME_LOSS_RATIO, Choice
+from hf_decentral.job.planner.ranking import SAME_LOSS_RATIO
 from hf_decentral.job.planner.step_ratios import Training, estimate_format_ratio
 from hf_decentral.sync.allreduce.low_bit_rule import LACK_OF_DISK, RunConditions
 from hf_decentral.sync.allreduce.mean import HostMean
@@ -32,6 +32,7 @@ from hf_decentral.sync.codecs.gradients.tiles import (
     choose_chunk_size,
     split_gradients_into_chunks,
 )
+from hf_decentral.sync.handlers.state import Choice
 from hf_decentral.sync.transport.collectives import WorkerPosition
 from hf_decentral.sync.transport.link_test import LinkBandwidth, time_link
 from hf_decentral.sync.transport.pinned import has_free_host_memory, read_spare_bytes, read_spare_gpu_bytes

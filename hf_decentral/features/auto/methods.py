@@ -18,16 +18,16 @@ from torch import nn
 from torch._compile import _disable_dynamo
 from torch.nn.parallel import DistributedDataParallel
 
-from hf_decentral.features.auto import checkpoints as choices
+from hf_decentral.features.auto import checkpoints
 from hf_decentral.features.auto.engine import Candidate, Job
 from hf_decentral.features.auto.formats import FormatChooser, Gradients
 from hf_decentral.features.auto.lookout import Rows
 from hf_decentral.features.auto.rule import Chooser
 from hf_decentral.job.checkpoint import switch
 from hf_decentral.job.checkpoint.clipping import measure_headroom
+from hf_decentral.job.checkpoint.folder import CHOSEN_FOR
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.job.config.strategy import ALLREDUCE, AUTO, is_auto_topology
-from hf_decentral.job.planner.ranking import Choice
 from hf_decentral.optimizers import conversion
 from hf_decentral.plugin.backend import make_stock_settings
 from hf_decentral.plugin.lifecycle import RunLifecycle
@@ -42,7 +42,7 @@ from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.handlers.gathered_loss import watch_for_gathered_loss
-from hf_decentral.sync.handlers.state import OWN_LOOP
+from hf_decentral.sync.handlers.state import OWN_LOOP, SCRIPT_HOOK, Choice
 from hf_decentral.sync.replicas.machines import get_machine
 from hf_decentral.sync.replicas.parameters import get_trainable_shards
 from hf_decentral.sync.transport.collectives import WorkerPosition
@@ -53,8 +53,6 @@ from hf_decentral.utils.wrappers import unwrap_compiled
 if TYPE_CHECKING:
     from hf_decentral.features.auto.topology import TopologyChooser
     from hf_decentral.sync.handlers.gossip import GossipHandler
-
-SCRIPT_HOOK = "the script's own communication hook"
 
 
 class MethodSwitch:
@@ -159,7 +157,7 @@ class MethodSwitch:
         if not plugin.settings.chooses_method or topology == ALLREDUCE or is_auto_topology(topology):
             return
         state = plugin.handler.state
-        figures = (manifest.get(choices.CHOSEN_FOR) or {}).get("figures", {})
+        figures = (manifest.get(CHOSEN_FOR) or {}).get("figures", {})
         has_new_code = figures.get("needs_known_loop") and state.unknown_code
         if any(plugin.handler.gather(state.gossip_obstacle or has_new_code)):
             return
@@ -167,8 +165,8 @@ class MethodSwitch:
             return
         plugin.lifecycle.find_machines(model)
         plugin.lifecycle.measure_link(plugin.accelerator.device)
-        if choices.keeps_choice(state, manifest):
-            choices.restore_choice(state, manifest, manifest["averaging"])
+        if checkpoints.keeps_choice(state, manifest):
+            checkpoints.restore_choice(state, manifest, manifest["averaging"])
             self._turn_to_gossip(topology, manifest["averaging"], None, model)
 
     # ---- back to All-Reduce ----
@@ -360,5 +358,5 @@ def stay_stock(lifecycle: RunLifecycle, settings: Settings, obstacle: str) -> Se
     handler.stop_compressing()
     handler.state.record_stock_job(obstacle)
     settings = make_stock_settings(settings)
-    lifecycle.report.record.follow_method(settings)
+    lifecycle.report.follow_method(settings)
     return settings

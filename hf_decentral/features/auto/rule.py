@@ -25,10 +25,10 @@ from hf_decentral.features.auto.engine import Candidate, Engine
 from hf_decentral.features.auto.lookout import Lookout
 from hf_decentral.features.auto.watch import Step, Steps, wait_for_change
 from hf_decentral.job.config.strategy import ALLREDUCE
-from hf_decentral.job.planner.ranking import Choice, Cost, rank_methods
+from hf_decentral.job.planner.ranking import Cost, rank_methods
 from hf_decentral.sync.codecs.gradients.formats import PLAIN, is_quantized
 from hf_decentral.sync.gossip.averaging import is_stream
-from hf_decentral.sync.handlers.state import NEGLIGIBLE_SENDING_SECONDS
+from hf_decentral.sync.handlers.state import NEGLIGIBLE_SENDING_SECONDS, Choice
 from hf_decentral.sync.transport.link_test import LinkBandwidth
 from hf_decentral.sync.transport.stopwatch import read_clock_after_device_sync, step_timers
 

@@ -36,7 +36,7 @@ from hf_decentral.job.config.settings import Settings
 from hf_decentral.job.config.strategy import ALLREDUCE, AUTO, is_auto_topology, replace_auto_topology
 from hf_decentral.job.planner.candidates import AVERAGINGS, TOPOLOGIES
 from hf_decentral.job.planner.planning import recommend_gossip, recommend_strategy
-from hf_decentral.job.planner.ranking import SAME_LOSS_RATIO, Choice
+from hf_decentral.job.planner.ranking import SAME_LOSS_RATIO
 from hf_decentral.sync.codecs.gradients.formats import PLAIN
 from hf_decentral.sync.gossip.attach import restore_plan, switch_topology
 from hf_decentral.sync.gossip.averaging import is_stream
@@ -45,6 +45,7 @@ from hf_decentral.sync.gossip.plan import make_gossip_plan
 from hf_decentral.sync.gossip.registry import STATE_KEY, find_gossip_handle, list_gossip_handles
 from hf_decentral.sync.gossip.stream.shared_model import SharedModel, find_differing
 from hf_decentral.sync.handlers.base import SyncHandler
+from hf_decentral.sync.handlers.state import Choice
 from hf_decentral.sync.replicas.handshake import build_and_check_ranks_agree
 from hf_decentral.sync.replicas.parameters import to_local
 from hf_decentral.sync.transport.interception import leave_collectives_to_torch

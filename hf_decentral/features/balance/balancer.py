@@ -15,8 +15,6 @@ from torch import Tensor, nn
 from hf_decentral.errors import ParameterError
 from hf_decentral.features.balance.agreement import RowAgreement, WorkerSpeedAndLabelCounts
 from hf_decentral.features.balance.collectives import (
-    CollectiveWatch,
-    PassInterrupted,
     explain_lost_worker,
     refuse_collective,
     wait_until_all_interrupted,
@@ -33,6 +31,7 @@ from hf_decentral.features.balance.reader import GlobalBatch, GlobalBatchReader,
 from hf_decentral.features.balance.shares import LossReduction, RowRange, list_whole_ranges
 from hf_decentral.job.checkpoint.disks import Gather
 from hf_decentral.sync.handlers.base import CurrentHandler, SyncHandler
+from hf_decentral.sync.transport.interception import CollectiveWatch, PassInterrupted
 from hf_decentral.utils.patching import temporarily_set_attributes
 
 

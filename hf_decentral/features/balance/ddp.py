@@ -11,9 +11,9 @@ from torch import Tensor, nn
 from torch.autograd import Variable
 from torch.nn.parallel import DistributedDataParallel
 
-from hf_decentral.features.balance.heads import unwrap_to_head
 from hf_decentral.sync.allreduce.reducer.owners import find_synchronizer
 from hf_decentral.sync.allreduce.reducer.wrapper import TransparentWrapper
+from hf_decentral.trainer.heads import unwrap_to_head
 
 
 def _find_ddp_wrappers(models: Sequence[nn.Module]) -> list[DistributedDataParallel]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import cast
+
 import torch
 from transformers import Trainer
 
@@ -9,6 +11,10 @@ from hf_decentral.features.balance import heads, losses
 from hf_decentral.features.balance.order import CannotBalanceError
 from hf_decentral.features.balance.shares import LossReduction
 from hf_decentral.features.trl import table as trl_table
+from hf_decentral.sync.replicas.parameters import find_fsdp_modules, reshard_fsdp_modules
+from hf_decentral.trainer.heads import Divisor, find_loss_divisor
+from hf_decentral.trainer.interface import PluginTrainer
+from hf_decentral.trainer.upstream import is_method_defined_in
 from hf_decentral.utils.combinations import BALANCE, FALLS_BACK
 from hf_decentral.utils.files import get_docs_page_path
 from hf_decentral.utils.method_wrappers import WrappedMethod
@@ -97,7 +103,7 @@ class TrainerLoss:
         reason = heads.explain_unknown_loss(self._model)
         if reason:
             return reason
-        takes_items = heads.find_loss_divisor(self._model) is heads.Divisor.NUM_ITEMS
+        takes_items = find_loss_divisor(self._model) is Divisor.NUM_ITEMS
         is_sum = takes_items and self._trainer.model_accepts_loss_kwargs
         return LossReduction.SUM if is_sum else LossReduction.MEAN_OVER_LABELS
 
@@ -133,4 +139,20 @@ class TrainerLoss:
 
     def _has_custom_method(self, name: str) -> bool:
         """Return whether a method is defined outside transformers, this package and the TRL trainer."""
-        return not heads.is_method_defined_in(self._trainer, name, (self._trl_entry.module,))
+        return not is_method_defined_in(self._trainer, name, (self._trl_entry.module,))
+
+
+def describe_loss(trainer: PluginTrainer) -> TrainerLoss:
+    """Return how a Trainer's loss may be split; raise CannotBalanceError if no pass may move. Collective."""
+    metrics = trainer._deferred_metrics
+    if metrics is not None and (cause := metrics.explain_equal_shares()):
+        raise CannotBalanceError(cause)
+    return TrainerLoss(cast(Trainer, trainer), trainer.model, trainer.plugin.settings.balance_loss)
+
+
+def count_weights_outside_model(trainer: PluginTrainer) -> int:
+    """Return how many of the optimizer's trained parameters the model does not hold."""
+    reshard_fsdp_modules(find_fsdp_modules(trainer.model))  # a forward pass leaves other parameters in it
+    groups = trainer.optimizer.param_groups if trainer.optimizer else []
+    outside = {weight for group in groups for weight in group["params"]} - {*trainer.model.parameters()}
+    return sum(weight.numel() for weight in outside if weight.requires_grad)

@@ -11,8 +11,8 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 from transformers.loss.loss_utils import LOSS_MAPPING, ForCausalLMLoss
 
-from hf_decentral.features.balance.heads import unwrap_to_head
 from hf_decentral.features.balance.shares import LossReduction, MicroBatchSplitLimits
+from hf_decentral.trainer.heads import unwrap_to_head
 from hf_decentral.utils.files import get_docs_page_path
 
 IGNORED_LABEL = -100

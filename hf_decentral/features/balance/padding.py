@@ -7,14 +7,15 @@ from typing import Any
 
 from torch import nn
 
-from hf_decentral.features.balance import heads
 from hf_decentral.features.balance.device import compiles_each_shape
 from hf_decentral.features.balance.known_loss import TrainerLoss
 from hf_decentral.features.balance.lengths.inputs import PaddingRule
 from hf_decentral.features.balance.shares import LossReduction
 from hf_decentral.features.trl import samples
+from hf_decentral.trainer.heads import unwrap_to_head
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.own_code import LIBRARIES, find_custom_layer, join_models
+from hf_decentral.trainer.upstream import is_defined_in
 
 _DECLARE = "If it treats each sample alike in any batch, set trainer.ignores_padding = True"
 _ROPES_BY_LENGTH = ("dynamic", "longrope")  # their frequencies follow the longest sample of a pass
@@ -64,7 +65,7 @@ def _find_rule(
     trainer: PluginTrainer, loss: TrainerLoss, models: nn.Module, hooks: list[object]
 ) -> PaddingRule:
     rule = PaddingRule(has_pairs=loss.has_pairs)
-    layers = heads.unwrap_to_head(trainer.model)
+    layers = unwrap_to_head(trainer.model)
     config: Any = getattr(layers[-1], "config", None)
     if loss.rule.limits.reduction is LossReduction.INDIVISIBLE or getattr(
         config, "is_encoder_decoder", False
@@ -114,7 +115,7 @@ def _name_custom_parts(models: nn.Module, hooks: list[object]) -> Iterator[str]:
         attention = getattr(vars(layer).get("config"), "_attn_implementation", None)
         if attention and not attention.startswith(_ATTENTIONS):
             yield f"the attention {attention}"
-    if not all(heads.is_defined_in(hook, LIBRARIES) for hook in hooks):
+    if not all(is_defined_in(hook, LIBRARIES) for hook in hooks):
         yield "a gradient hook or a global hook"
 
 

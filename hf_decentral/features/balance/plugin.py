@@ -22,7 +22,7 @@ from hf_decentral.features.balance.balancer import (
     WeightedMicroBatch,
 )
 from hf_decentral.features.balance.device import uses_cuda_graphs
-from hf_decentral.features.balance.heads import explain_unknown_loss, unwrap_to_head
+from hf_decentral.features.balance.heads import explain_unknown_loss
 from hf_decentral.features.balance.losses import (
     LabelCounter,
     SplitRule,
@@ -42,6 +42,7 @@ from hf_decentral.plugin.backend import NodeBackend
 from hf_decentral.plugin.global_batch import refuse_same_batch_in_loop
 from hf_decentral.plugin.lifecycle import RunLifecycle
 from hf_decentral.plugin.membership import Membership
+from hf_decentral.trainer.heads import unwrap_to_head
 from hf_decentral.utils.combinations import BALANCE, FALLS_BACK, SAME_BATCH, make_refusal
 from hf_decentral.utils.files import get_docs_page_path
 from hf_decentral.utils.log import warn_once_per_terminal
@@ -96,7 +97,8 @@ def create_batch_balancer(
     handler = plugin.handler
     check_run_can_balance_batches(plugin, list(handler.models), settings.same_batch)
     membership = Membership.from_settings(settings)
-    plugin.lifecycle.comparison.compare_loaders(accelerator._dataloaders, gather)
+    if plugin.lifecycle.comparison is not None:
+        plugin.lifecycle.comparison.compare_loaders(accelerator._dataloaders, gather)
     if handler.state.machines_have_different_data:
         raise CannotBalanceError("the machines have different data")
     processes = accelerator.num_processes

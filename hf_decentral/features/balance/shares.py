@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import heapq
-from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from enum import IntEnum
 from functools import lru_cache
-from statistics import fmean, median
 from typing import NamedTuple
 
 Speeds = Mapping[int, float]
@@ -161,23 +159,3 @@ def _pack_units(units: Sequence[int], counts: Sequence[int]) -> list[list[RowRan
 def count_rows_per_worker(assignment: Mapping[int, Sequence[RowRange]]) -> dict[int, int]:
     """Return the number of rows that each worker computes."""
     return {worker: sum(rows.size for rows in ranges) for worker, ranges in assignment.items()}
-
-
-def summarize_row_shares_by_host(
-    steps: Sequence[Mapping[int, int]], hosts: Sequence[int]
-) -> tuple[dict[int, float], dict[int, float]]:
-    """Return each host's part of the last step's rows, and its usual rows as a multiple of an equal share.
-
-    Args:
-        steps: each live worker's rows, for some steps.
-        hosts: the host of each worker.
-    """
-    shares = defaultdict[int, float](float)
-    loads = defaultdict[int, list[float]](list)
-    full = max(reversed(steps), key=lambda rows: sum(rows.values()))  # an epoch's last step may be short
-    for worker, count in full.items():
-        shares[hosts[worker]] += count / sum(full.values())
-    for rows in steps:
-        for worker, count in rows.items():
-            loads[hosts[worker]].append(count / fmean(rows.values()))
-    return dict(shares), {host: median(own) for host, own in loads.items()}

@@ -18,7 +18,7 @@ from transformers import Trainer
 from transformers.trainer_utils import TrainOutput
 
 from hf_decentral.features.balance.balancer import BatchBalancer, TrainingScript, WeightedMicroBatch
-from hf_decentral.features.balance.collectives import PassInterrupted
+from hf_decentral.features.balance.known_loss import count_weights_outside_model, describe_loss
 from hf_decentral.features.balance.losses import SplitRule, count_labels
 from hf_decentral.features.balance.one_worker import OneWorkerRegrouping, create_regrouping
 from hf_decentral.features.balance.order import CannotBalanceError
@@ -31,17 +31,10 @@ from hf_decentral.features.balance.plugin import (
 )
 from hf_decentral.features.balance.reader import GlobalBatch, GlobalBatchReader
 from hf_decentral.features.balance.sharded_layers import explain_call_of_sharded_layer
-from hf_decentral.features.same_batch.compared_workers import compare_workers_of_each_machine
-from hf_decentral.features.same_batch.trainer import (
-    count_weights_outside_model,
-    describe_loss,
-    find_same_batch_refusal,
-    warn_of_communication,
-    warn_of_limits_to_sharing,
-)
 from hf_decentral.features.trl.samples import count_missing_tokens
 from hf_decentral.plugin.membership import Membership
 from hf_decentral.sync.gossip.clipping import shares_estimates
+from hf_decentral.sync.transport.interception import PassInterrupted
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.own_code import find_custom_callback
 from hf_decentral.utils.combinations import ELASTIC, SAME_BATCH
@@ -105,10 +98,7 @@ class BalancedTrainerPatches:
         if is_training_alone(trainer.plugin):
             self._alone = create_regrouping(trainer)
             return None
-        if self._is_same_batch:
-            compare_workers_of_each_machine(trainer, loader)
-            if refusal := find_same_batch_refusal(trainer, loader):
-                raise refusal
+        self._check_can_share_steps(loader)
         try:
             self._loss = loss = describe_loss(trainer)
             rule = loss.rule
@@ -130,14 +120,17 @@ class BalancedTrainerPatches:
         except CannotBalanceError as reason:
             fall_back_to_equal_batch_sizes(trainer.plugin, reason)
             return None
-        if self._is_same_batch:
-            warn_of_limits_to_sharing(trainer, loader, rule)
+        self._warn_of_limits(loader, rule)
         return started
+
+    def _check_can_share_steps(self, loader: DataLoader[object]) -> None:
+        """Raise if the run cannot do without shared steps, and cannot have them. This one falls back."""
+
+    def _warn_of_limits(self, loader: DataLoader[object], rule: SplitRule) -> None:
+        """Warn of what limits the shares of a step, beyond what the balancer says."""
 
     def _warn_of_equal_passes(self, reason: str) -> None:
         self._trainer.plugin.handler.state.warn_of_equal_shares(reason)
-        if self._is_same_batch:
-            warn_of_communication(reason)
 
     def _check_no_weights_outside_model(self) -> None:
         """Keep DDP's rows if weights are trained whose gradients nobody averages. Collective."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from hf_decentral.errors import MismatchError
 from hf_decentral.features.comparison.differences import list_allowed_differences
 from hf_decentral.features.comparison.fingerprint import (
     Fingerprints,
@@ -16,10 +15,7 @@ from hf_decentral.features.comparison.fingerprint import (
 )
 from hf_decentral.features.comparison.machines import is_dealt
 from hf_decentral.job.checkpoint.disks import Gather
-
-
-class MixedSamplesError(MismatchError):
-    """The workers would evaluate shares of copies that differ, and so repeat some samples and omit others."""
+from hf_decentral.trainer.evaluation.limits import MixedSamplesError
 
 
 def describe_samples(loader: object) -> Fingerprints:

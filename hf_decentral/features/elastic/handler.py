@@ -20,7 +20,7 @@ from hf_decentral.errors import LeftBehind, ParameterError, PeerLost
 from hf_decentral.features.elastic.config import ElasticConfig
 from hf_decentral.features.elastic.host import LocalProcessGroup
 from hf_decentral.features.elastic.membership import HostFinishedBeforeMajority, HostMembership, RunFinished
-from hf_decentral.features.elastic.names import describe_host, get_elastic_flag
+from hf_decentral.features.elastic.names import describe_host
 from hf_decentral.features.elastic.notices import announce
 from hf_decentral.features.elastic.quorum import NextGroupPlan
 from hf_decentral.features.elastic.state import TrainingState
@@ -34,6 +34,7 @@ from hf_decentral.sync.replicas.local_tensors import is_worker_local
 from hf_decentral.sync.replicas.parameters import get_params
 from hf_decentral.sync.transport.processes import compute_ring_traffic_factor
 from hf_decentral.utils.combinations import make_loop_not_fault_tolerant_error
+from hf_decentral.utils.launched import get_elastic_flag
 from hf_decentral.utils.log import print_status
 from hf_decentral.utils.wrappers import unwrap_compiled_and_ddp
 

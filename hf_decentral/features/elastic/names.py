@@ -25,8 +25,3 @@ def describe_host(slot: int) -> str:
 def describe_lighthouse(address: str) -> str:
     """Return the lighthouse by its address, or the first machine if the launcher serves it there."""
     return describe_host(0) if read_launch_info().names else f"the lighthouse at {address}"
-
-
-def get_elastic_flag() -> str:
-    """Return the flag with which the user has asked for fault-tolerant training."""
-    return "--elastic" if read_launch_info().names else "--lighthouse"

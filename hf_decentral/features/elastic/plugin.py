@@ -23,7 +23,7 @@ from hf_decentral.features.elastic.config import ElasticConfig
 from hf_decentral.features.elastic.gossip import ElasticGossip
 from hf_decentral.features.elastic.handler import ElasticHandler
 from hf_decentral.features.elastic.lighthouse import require_torchft
-from hf_decentral.features.elastic.names import describe_host, get_elastic_flag
+from hf_decentral.features.elastic.names import describe_host
 from hf_decentral.features.elastic.notices import announce
 from hf_decentral.features.elastic.quorum import NextGroupPlan
 from hf_decentral.features.report import RunReport
@@ -35,11 +35,12 @@ from hf_decentral.job.config.settings import Settings
 from hf_decentral.job.config.strategy import NODES
 from hf_decentral.plugin.dealing import SeededBatchSampler
 from hf_decentral.plugin.lifecycle import RunLifecycle
+from hf_decentral.plugin.report import Report
 from hf_decentral.sync.handlers.config import SyncConfig
 from hf_decentral.sync.handlers.state import RunState
 from hf_decentral.sync.replicas.configs import is_local_field
 from hf_decentral.utils.combinations import BETWEEN_NODES, ELASTIC, GOSSIP, make_refusal
-from hf_decentral.utils.launched import read_launch_info
+from hf_decentral.utils.launched import get_elastic_flag, read_launch_info
 from hf_decentral.utils.log import describe_workers, join_lines
 from hf_decentral.utils.network import JOIN_TIMEOUT
 
@@ -241,12 +242,13 @@ class ElasticRunReport(RunReport):
 class ElasticRunLifecycle(RunLifecycle):
     """Starts one host's launch of a fault-tolerant run."""
 
-    report_class = ElasticRunReport
-
     def __init__(self, handler: ElasticHandler, *args: Any) -> None:
         super().__init__(handler, *args)
         self.comparison = handler.comparison = ElasticComparison(handler.state, handler.elastic.slot)
         self._is_secondary_launch = read_launch_info().attached
+
+    def _choose_report_class(self) -> type[Report]:
+        return ElasticRunReport
 
     def _measure_link(self, model_bytes: int, device: torch.device) -> None:
         """Do nothing, since the handler measures the link once the hosts have met."""

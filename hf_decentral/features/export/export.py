@@ -36,10 +36,16 @@ from hf_decentral.features.export.sharded_export import ADAPTER_FILE, PEFT_PREFI
 from hf_decentral.job.checkpoint import edits, mean_state, replicas, workers
 from hf_decentral.job.checkpoint import folder as layout
 from hf_decentral.job.checkpoint.clipping import read_headroom
-from hf_decentral.job.checkpoint.flat_shards import ENGINE_KEY, FLAT_STATE_KEY
 from hf_decentral.job.checkpoint.folder import TRAINER_STATE, WORKER, UnusableCheckpointError, read_manifest
 from hf_decentral.job.checkpoint.random_states import remove_guards
-from hf_decentral.job.checkpoint.shards import SavedShard, clone_step_counts, place_shards, read_state
+from hf_decentral.job.checkpoint.shards import (
+    ENGINE_KEY,
+    FLAT_STATE_KEY,
+    SavedShard,
+    clone_step_counts,
+    place_shards,
+    read_state,
+)
 from hf_decentral.job.checkpoint.snapshot import State
 from hf_decentral.job.checkpoint.state import drop_tied_duplicates, get_weights_filename, save_weights
 from hf_decentral.job.checkpoint.switch import Method, Switch

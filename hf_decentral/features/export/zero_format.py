@@ -17,8 +17,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from hf_decentral.job.checkpoint.flat_shards import ENGINE_KEY, State
 from hf_decentral.job.checkpoint.folder import UnusableCheckpointError
+from hf_decentral.job.checkpoint.shards import ENGINE_KEY, State
 from hf_decentral.job.checkpoint.torch_files import load_on_cpu
 
 LATEST = "latest"

@@ -16,8 +16,8 @@ from hf_decentral.features.export.sharded_export import (
     read_named_weights,
 )
 from hf_decentral.features.export.zero_format import ZeroWriter, regroup_schedule
-from hf_decentral.job.checkpoint.flat_shards import ENGINE_KEY
 from hf_decentral.job.checkpoint.folder import LAYOUT, TRAINER_STATE, read_manifest
+from hf_decentral.job.checkpoint.shards import ENGINE_KEY
 from hf_decentral.job.checkpoint.snapshot import State
 
 _UNKNOWN_SECTION = (

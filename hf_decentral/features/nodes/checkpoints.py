@@ -15,15 +15,13 @@ from torch import Tensor, nn
 
 from hf_decentral.features.nodes.moments import SLICED
 from hf_decentral.job.checkpoint import mean_state
-from hf_decentral.job.checkpoint.folder import WORKER
+from hf_decentral.job.checkpoint.folder import FIRST_RANK, WORKER
 from hf_decentral.job.checkpoint.shards import MOMENTS_ARE_LOST, clone_step_counts, read_state
 from hf_decentral.job.checkpoint.snapshot import State, get_models
 from hf_decentral.sync.replicas.local_tensors import is_worker_local
 from hf_decentral.sync.replicas.parameters import get_params
 from hf_decentral.sync.transport.nodes import Node
 from hf_decentral.sync.transport.processes import get_comm_device
-
-_FIRST_RANK = "first_rank"  # in a file that lacks what this rank's file has
 
 
 def drop_common_state(state: State, accelerator: Accelerator, node: Node) -> State:
@@ -42,7 +40,7 @@ def drop_common_state(state: State, accelerator: Accelerator, node: Node) -> Sta
         local = {k for k, p in enumerate(get_params(optimizer)) if is_worker_local(p)}
         moments = {k: values for k, values in saved["state"].items() if k in local}
         optimizers.append({name: item for name, item in saved.items() if name != SLICED} | {"state": moments})
-    return state | {"models": models, "optimizers": optimizers, _FIRST_RANK: node.ranks[0]}
+    return state | {"models": models, "optimizers": optimizers, FIRST_RANK: node.ranks[0]}
 
 
 def _list_common_parameters(model: nn.Module) -> set[str]:
@@ -51,10 +49,8 @@ def _list_common_parameters(model: nn.Module) -> set[str]:
 
 def add_common_state(state: State, folder: Path, device: torch.device) -> State:
     """Return a process's loaded state with what it has left to the first process of its node."""
-    if _FIRST_RANK not in state:
-        return state
     # GPUs copy from one mapping of the file. What stays on the CPU must not depend on it, as a step does.
-    first = read_state(folder / WORKER.format(state[_FIRST_RANK]), mmap=device.type != "cpu")
+    first = read_state(folder / WORKER.format(state[FIRST_RANK]), mmap=device.type != "cpu")
     if MOMENTS_ARE_LOST in first:  # each process reads optimizer.pt, which may fail for this one alone
         state = state | {MOMENTS_ARE_LOST: True}
     models = list(map(copy, first["models"]))

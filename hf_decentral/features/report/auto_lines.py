@@ -6,10 +6,10 @@ import math
 
 from hf_decentral.features.report.gain import COMPARE, Gain, describe_step_ratio, is_stock_job
 from hf_decentral.job.config.strategy import ALLREDUCE
-from hf_decentral.job.planner.ranking import SAME_LOSS_RATIO, TIE_RATIO, Choice
+from hf_decentral.job.planner.ranking import SAME_LOSS_RATIO, TIE_RATIO
 from hf_decentral.sync.codecs.gradients import formats
 from hf_decentral.sync.gossip.averaging import is_stream
-from hf_decentral.sync.handlers.state import RunState
+from hf_decentral.sync.handlers.state import Choice, RunState
 from hf_decentral.sync.transport.link_test import LinkBandwidth
 from hf_decentral.utils.log import PREFIX, format_duration, format_seconds, format_with_unit
 

@@ -6,8 +6,8 @@ import math
 from dataclasses import dataclass
 
 from hf_decentral.job.config.strategy import ALLREDUCE
-from hf_decentral.job.planner.ranking import Choice
 from hf_decentral.sync.codecs.gradients.formats import PLAIN
+from hf_decentral.sync.handlers.state import Choice
 from hf_decentral.sync.transport.link_test import LinkBandwidth
 
 CLEAR_GAIN = 1.1  # a bound that shows less may be an error of the link test

@@ -10,8 +10,7 @@ from __future__ import annotations
 import atexit
 import os
 import sys
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -30,6 +29,7 @@ from hf_decentral.features.report.start_line import describe_loop_optimizer, des
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.job.config.strategy import AUTO
 from hf_decentral.plugin.global_batch import describe_loop_batch
+from hf_decentral.plugin.report import Report
 from hf_decentral.sync.codecs.gradients.formats import AUTO_FORMAT, list_choices
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.replicas.progress import transfer_totals
@@ -39,7 +39,7 @@ from hf_decentral.utils.log import PREFIX, join_lines, print_startup_message, pr
 if TYPE_CHECKING:
     from hf_decentral.features.report.job_clock import JobTimes
     from hf_decentral.features.report.summary import RunSummary
-    from hf_decentral.job.planner.ranking import Choice
+    from hf_decentral.sync.handlers.state import Choice
 
 Figures = dict[str, float]
 # A Trainer pushes no file to the Hub whose name begins with an underscore. This one has host names.
@@ -49,30 +49,25 @@ _FIRST_ADVICE_STEPS = 2  # buffers and overlap may hide in one step what each la
 _unfinished_reports: dict[RunReport, None] = {}  # the dict serves as an ordered set
 
 
-class RunReport:
+class RunReport(Report):
     """Prints how the workers synchronize when a run starts, and the bytes and time spent when it ends.
 
     If :meth:`finish` is never called, the report is printed when the process exits. This object holds no
     reference that keeps a model alive.
 
-    Args:
-        trackers: an Accelerator's list of experiment trackers, which receive the final metrics on rank 0.
-
     Attributes:
         optimizer: the description of the run's optimizer in the startup message.
         record: the measurements.
-        output_dir: the folder for the file with the details of ``method=auto``; empty if there is none.
     """
 
     record_class = RunRecord
 
     def __init__(self, handler: SyncHandler, settings: Settings, trackers: Iterable[Any] = ()) -> None:
+        super().__init__(handler, settings)
         self.record = self.record_class(handler, settings)
-        self._tally = handler.tally
         self._state = handler.state
         self._trackers = trackers
         self._pid = os.getpid()
-        self.output_dir = ""
 
         # These attributes make up the startup message.
         self.optimizer = ""
@@ -293,11 +288,17 @@ class RunReport:
             self._tally.clock.end_lap("start")
         self._announce_choice()
 
-    @contextmanager
-    def time_part(self, part: str) -> Iterator[None]:
-        """Count a block or a function as "evaluation" or "checkpoints" instead of compute."""
-        with self._tally.time_part(part):
-            yield
+    def follow_handler(self, handler: SyncHandler) -> None:
+        """Read the handler that has replaced the run's earlier one."""
+        self.record.follow_handler(handler)
+
+    def follow_method(self, settings: Settings) -> None:
+        """Follow a run that has changed its method to that of these settings."""
+        self.record.follow_method(settings)
+
+    def call_at_end(self, callback: Callable[[], None]) -> None:
+        """Call a function before a process publishes its final totals, and on rank 0 once it has them."""
+        self.record.on_end = callback
 
     def record_global_step(self, step: int) -> None:
         """Note a Trainer's count of finished steps, which includes those before its checkpoint."""

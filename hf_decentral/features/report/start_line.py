@@ -11,7 +11,7 @@ from hf_decentral.job.config.settings import Settings
 from hf_decentral.job.config.strategy import AUTO, SyncStrategy
 from hf_decentral.optimizers import SHORT, describe_rule, describe_window
 from hf_decentral.sync.codecs.gradients.formats import AUTO_FORMAT, PLAIN
-from hf_decentral.sync.replicas.parameters import get_script_optimizer
+from hf_decentral.sync.replicas.parameters import get_optimizer_class_name
 from hf_decentral.utils.log import PREFIX, describe_workers, join_lines
 
 _SETTINGS_IN_FIRST_LINE = ("topology", "averaging", "lighthouse", "slot", "slots")
@@ -55,18 +55,6 @@ def describe_loop_optimizer(optimizer: Optimizer) -> str:
     windows = dict.fromkeys(f"{describe_window(group)} and {_describe_horizon(group)}" for group in groups)
     name = get_optimizer_class_name(optimizer)
     return f"{name} with the window {', or '.join(windows)}" if windows else name
-
-
-def list_nested_optimizers(optimizer: Any) -> list[Any]:
-    """Return an optimizer and those inside it, outermost first. Accelerate's wrapper is one example."""
-    inner = getattr(optimizer, "optimizer", None)
-    return [optimizer] if inner is None or inner is optimizer else [optimizer, *list_nested_optimizers(inner)]
-
-
-def get_optimizer_class_name(optimizer: Any) -> str:
-    """Return the class name of the optimizer that does the update, however it is wrapped."""
-    name = type(list_nested_optimizers(get_script_optimizer(optimizer))[-1]).__name__
-    return "the one in DeepSpeed's config" if name == "DummyOptim" else name
 
 
 def _describe_horizon(group: dict[str, Any]) -> str:

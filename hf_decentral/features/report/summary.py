@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
-from statistics import fmean
+from statistics import fmean, median
 
 from hf_decentral.features.report.gain import Gain
 from hf_decentral.features.report.job_clock import JobTimes
@@ -133,9 +134,6 @@ def compute_run_metrics(summary: RunSummary) -> dict[str, float]:
 
 def add_row_shares(run: RunSummary, rows: Sequence[dict[int, int]], units: Sequence[int]) -> RunSummary:
     """Add each unit's share of the samples to a summary, and scale its time to that of an equal share."""
-    from hf_decentral.features.balance.shares import (
-        summarize_row_shares_by_host,  # only a balanced run loads it
-    )
 
     shares, loads = summarize_row_shares_by_host(rows, units)
     seconds = {
@@ -162,3 +160,23 @@ def add_measured_speeds(summary: RunSummary, shares: Shares, units: Sequence[int
         follows_speeds=not shares.has_fixed_speeds,
         units_with_full_memory=full,
     )
+
+
+def summarize_row_shares_by_host(
+    steps: Sequence[Mapping[int, int]], hosts: Sequence[int]
+) -> tuple[dict[int, float], dict[int, float]]:
+    """Return each host's part of the last step's rows, and its usual rows as a multiple of an equal share.
+
+    Args:
+        steps: each live worker's rows, for some steps.
+        hosts: the host of each worker.
+    """
+    shares = defaultdict[int, float](float)
+    loads = defaultdict[int, list[float]](list)
+    full = max(reversed(steps), key=lambda rows: sum(rows.values()))  # an epoch's last step may be short
+    for worker, count in full.items():
+        shares[hosts[worker]] += count / sum(full.values())
+    for rows in steps:
+        for worker, count in rows.items():
+            loads[hosts[worker]].append(count / fmean(rows.values()))
+    return dict(shares), {host: median(own) for host, own in loads.items()}

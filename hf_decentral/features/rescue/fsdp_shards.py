@@ -52,7 +52,7 @@ def keep_model_files(scheduled: Path, staged: Path) -> None:
             os.link(path, staged / path.name)
 
 
-def load_shards(trainer: PluginTrainer, folder: Path, part: str) -> None:
+def load_rescued_shards(trainer: PluginTrainer, folder: Path, part: str) -> None:
     """Load the ``"weights"``, or the ``"optimizer"`` with its scheduler, for any sharding. Collective."""
     model = trainer.accelerator.unwrap_model(trainer.model, keep_torch_compile=False)
 

@@ -118,7 +118,7 @@ def write_model_and_optimizer(trainer: PluginTrainer, folder: Path) -> None:
     """
     alone: Any = copy.copy(trainer)  # the main thread may be using the original
     alone.args = copy.copy(trainer.args)
-    # The copy's _decentral_features still act on the original Trainer, so the methods that are called below
+    # The copy's _decentral_parts still act on the original Trainer, so the methods that are called below
     # must not use them.
     alone._checkpoint_saver = TrainerCheckpoints(alone)
     alone.args.distributed_state = None

@@ -22,7 +22,6 @@ import torch
 from transformers.trainer_callback import DefaultFlowCallback, TrainerControl
 
 from hf_decentral.errors import PeerLost
-from hf_decentral.features.balance.heads import STOCK, is_method_defined_in
 from hf_decentral.features.rescue import fsdp_shards
 from hf_decentral.features.rescue.last_step import (
     StepProgress,
@@ -55,7 +54,7 @@ from hf_decentral.trainer.checkpoints.read.train_calls import TrainCall
 from hf_decentral.trainer.checkpoints.write import worker_files
 from hf_decentral.trainer.checkpoints.write.writer import TrainerCheckpoints
 from hf_decentral.trainer.interface import PluginTrainer
-from hf_decentral.trainer.upstream import is_overridden
+from hf_decentral.trainer.upstream import STOCK, is_method_defined_in, is_overridden
 from hf_decentral.utils.combinations import FALLS_BACK, SAVE_ON_LOSS
 from hf_decentral.utils.method_wrappers import Method
 from hf_decentral.utils.patching import temporarily_set_attributes

@@ -15,10 +15,9 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from hf_decentral.errors import CheckpointError
+from hf_decentral.job.checkpoint.folder import UNSAVED_PARAMETERS
 from hf_decentral.job.checkpoint.snapshot import shard_like_dtensor
 from hf_decentral.sync.replicas.parameters import get_params
-
-FILE = "decentral_parameters.safetensors"  # by each parameter's place in the optimizer
 
 
 def write(optimizer: Optimizer, folder: Path) -> None:
@@ -34,7 +33,7 @@ def write(optimizer: Optimizer, folder: Path) -> None:
     if unsaved := {place: p for place, p in trained.items() if _hash(p) not in saved}:
         save_file(
             {place: p.detach().to("cpu", copy=True).contiguous() for place, p in unsaved.items()},
-            folder / FILE,
+            folder / UNSAVED_PARAMETERS,
         )
 
 
@@ -45,12 +44,10 @@ def _hash(tensor: Tensor) -> int:
 
 
 @torch.no_grad()
-def load(optimizer: Optimizer | None, folder: Path) -> None:
-    """Load the parameters that :func:`write` has written, if any."""
-    if optimizer is None or not (folder / FILE).is_file():
-        return
+def load_unsaved_parameters(optimizer: Optimizer, folder: Path) -> None:
+    """Load the parameters that :func:`write` has written."""
     params = dict(enumerate(get_params(optimizer)))
-    for place, values in load_file(folder / FILE).items():
+    for place, values in load_file(folder / UNSAVED_PARAMETERS).items():
         param = params.get(int(place))
         if param is None or param.shape != values.shape:
             raise CheckpointError(

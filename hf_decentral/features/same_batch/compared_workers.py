@@ -1,7 +1,7 @@
 """Under ``same_batch``, compare each worker's data and arguments with those of its machine's first worker.
 
 The workers of a machine run one script on one disk, but may find other files there, or draw other numbers.
-``features/comparison/machines.py`` compares the machines' first workers with each other. Loaded on demand.
+``features/comparison/machines.py`` compares the machines' first workers with each other.
 """
 
 from __future__ import annotations
@@ -23,9 +23,10 @@ from hf_decentral.features.comparison.fingerprint import (
     describe_differences,
 )
 from hf_decentral.features.comparison.hyperparameters import describe_training
+from hf_decentral.features.comparison.machines import MachineComparison
+from hf_decentral.features.comparison.trainer import TRAINING_DATA, get_datasets_by_name
 from hf_decentral.plugin.global_batch import get_batch_size
 from hf_decentral.sync.replicas.configs import list_differences
-from hf_decentral.trainer.data import TRAINING_DATA, get_datasets_by_name
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.utils.combinations import SAME_BATCH
 from hf_decentral.utils.files import get_docs_page_path
@@ -52,7 +53,8 @@ def compare_workers_of_each_machine(trainer: PluginTrainer, loader: Any) -> None
     pairs = [(places.index(place), rank) for rank, place in enumerate(places) if places.index(place) < rank]
     if not pairs:
         return
-    described = gather((*_describe_worker(trainer, loader), list_allowed_differences()))
+    comparison = cast(MachineComparison, trainer.plugin.lifecycle.comparison)
+    described = gather((*_describe_worker(trainer, loader, comparison), list_allowed_differences()))
     data = [json.loads(text) for text, _, _ in described]
     arguments = [json.loads(text) for _, text, _ in described]
     allowed = {topic for _, _, topics in described for topic in topics}  # so that all workers decide alike
@@ -71,7 +73,7 @@ def compare_workers_of_each_machine(trainer: PluginTrainer, loader: Any) -> None
         for first, rank in pairs:
             for setting in list_differences(arguments[first], arguments[rank]):
                 found.append(setting.describe(f"worker {first}", f"worker {rank}"))
-                if trainer.plugin.lifecycle.comparison.changes_model(setting.label, "data" not in allowed):
+                if comparison.changes_model(setting.label, "data" not in allowed):
                     refused.append(found[-1])
     if refused:
         raise SettingsError(
@@ -85,7 +87,7 @@ def compare_workers_of_each_machine(trainer: PluginTrainer, loader: Any) -> None
         )
 
 
-def _describe_worker(trainer: PluginTrainer, loader: Any) -> tuple[str, str]:
+def _describe_worker(trainer: PluginTrainer, loader: Any, comparison: MachineComparison) -> tuple[str, str]:
     """Return the fingerprints of this worker's data, and its hyperparameters, each as JSON."""
     stock = cast(Trainer, trainer)
     datasets = get_datasets_by_name(stock) | {
@@ -93,7 +95,7 @@ def _describe_worker(trainer: PluginTrainer, loader: Any) -> tuple[str, str]:
     }  # no unused columns
     fingerprints = compute_fingerprints(datasets, (stock.processing_class, stock.data_collator))
     describe = partial(describe_training, [trainer.model], [stock.optimizer], [stock.lr_scheduler])
-    return json.dumps(fingerprints), trainer.plugin.lifecycle.comparison.encode_arguments(describe)
+    return json.dumps(fingerprints), comparison.encode_arguments(describe)
 
 
 def _hash_loaded_samples(loader: Any) -> int | None:

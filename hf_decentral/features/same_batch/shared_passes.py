@@ -19,11 +19,11 @@ from typing import Any, NamedTuple, NoReturn
 from accelerate.utils import send_to_device
 from torch import Tensor
 
-from hf_decentral.features.balance.collectives import PassInterrupted, count_backend_calls, watch_collectives
 from hf_decentral.features.comparison import stored_data
 from hf_decentral.features.comparison.fingerprint import compute_rows_checksum
 from hf_decentral.features.same_batch.unsharded import UnshardedLoader
 from hf_decentral.features.trl.table import TOKENS
+from hf_decentral.sync.transport.interception import PassInterrupted, count_backend_calls, watch_collectives
 from hf_decentral.sync.transport.stopwatch import read_clock_after_device_sync
 from hf_decentral.trainer.evaluation import rounds
 from hf_decentral.trainer.evaluation.plan import Costs, Delivery, Plan, assign_batches

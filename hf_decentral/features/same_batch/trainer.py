@@ -1,13 +1,12 @@
 """Give a Trainer the loader of one worker alone, whose steps ``features/balance/trainer.py`` shares out.
 
 The arguments stay as the script gave them. So the Trainer itself arrives at one worker's steps, epochs,
-schedule and position after a resume, however many workers there are. Loaded on demand.
+schedule and position after a resume, however many workers there are.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import cast
 
 from accelerate.data_loader import (
     BatchSamplerShard,
@@ -15,11 +14,11 @@ from accelerate.data_loader import (
     IterableDatasetShard,
 )
 from torch.utils.data import DataLoader
-from transformers import Trainer, TrainingArguments
+from transformers import TrainingArguments
 from transformers.trainer_utils import has_length
 
 from hf_decentral.errors import DecentralizedError
-from hf_decentral.features.balance.known_loss import TrainerLoss
+from hf_decentral.features.balance.known_loss import count_weights_outside_model, describe_loss
 from hf_decentral.features.balance.losses import SplitRule
 from hf_decentral.features.balance.order import CannotBalanceError
 from hf_decentral.features.balance.plugin import (
@@ -30,10 +29,11 @@ from hf_decentral.features.balance.plugin import (
 )
 from hf_decentral.features.balance.reader import GlobalBatchReader
 from hf_decentral.features.balance.shares import count_units
+from hf_decentral.features.balance.trainer import BalancedTrainerPatches
+from hf_decentral.features.same_batch.compared_workers import compare_workers_of_each_machine
 from hf_decentral.plugin.global_batch import get_batch_size
 from hf_decentral.plugin.membership import Membership
 from hf_decentral.sync.allreduce.reducer.wrapper import name_feature_of_torch_reducer
-from hf_decentral.sync.replicas.parameters import find_fsdp_modules, reshard_fsdp_modules
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.utils.combinations import ELASTIC, SAME_BATCH, make_refusal
 from hf_decentral.utils.log import PREFIX, print_status, warn_once_per_terminal
@@ -41,20 +41,30 @@ from hf_decentral.utils.method_wrappers import TrainerLayer, install_wrappers, w
 from hf_decentral.utils.patching import Overlay, temporarily_set_attributes
 
 
-class SameBatchPatches:
-    """Patches a Trainer so that its training loader and its count of a step's rows are one worker's."""
-
-    def __init__(self, trainer: PluginTrainer) -> None:
-        self._trainer = trainer
+class SameBatchPatches(BalancedTrainerPatches):
+    """Gives a Trainer the training loader and the count of samples of one worker, and shares each step."""
 
     def install(self) -> None:
-        """Wrap the methods that build the training loader and count a step's samples."""
+        """Also wrap the methods that build the training loader and count a step's samples."""
+        super().install()
         install_wrappers(
             self._trainer,
             self._get_train_dataloader,
             self._get_train_sampler,
             self._get_total_train_batch_size,
         )
+
+    def _check_can_share_steps(self, loader: DataLoader[object]) -> None:
+        compare_workers_of_each_machine(self._trainer, loader)
+        if refusal := find_same_batch_refusal(self._trainer, loader):
+            raise refusal
+
+    def _warn_of_limits(self, loader: DataLoader[object], rule: SplitRule) -> None:
+        warn_of_limits_to_sharing(self._trainer, loader, rule)
+
+    def _warn_of_equal_passes(self, reason: str) -> None:
+        super()._warn_of_equal_passes(reason)
+        warn_of_communication(reason)
 
     @wraps_method(TrainerLayer.SAME_BATCH, "get_train_dataloader")
     def _get_train_dataloader(self, original: Callable[[], DataLoader[object]]) -> DataLoader[object]:
@@ -129,14 +139,6 @@ def find_same_batch_refusal(trainer: PluginTrainer, loader: object) -> Decentral
     return make_refusal(SAME_BATCH, "a step of one indivisible micro-batch", given)
 
 
-def describe_loss(trainer: PluginTrainer) -> TrainerLoss:
-    """Return how a Trainer's loss may be split; raise CannotBalanceError if no pass may move. Collective."""
-    metrics = trainer._deferred_metrics
-    if metrics is not None and (cause := metrics.explain_equal_shares()):
-        raise CannotBalanceError(cause)
-    return TrainerLoss(cast(Trainer, trainer), trainer.model, trainer.plugin.settings.balance_loss)
-
-
 def _check_all_weights_are_averaged(trainer: PluginTrainer) -> None:
     """Raise CannotBalanceError for weights outside the model, where no synchronizer would average them."""
     plugin = trainer.plugin
@@ -152,14 +154,6 @@ def _check_all_weights_are_averaged(trainer: PluginTrainer) -> None:
             f"the optimizer has {count:,} parameters outside the model, which are not averaged with "
             f"{obstacle}. Make them part of the model"
         )
-
-
-def count_weights_outside_model(trainer: PluginTrainer) -> int:
-    """Return how many of the optimizer's trained parameters the model does not hold."""
-    reshard_fsdp_modules(find_fsdp_modules(trainer.model))  # a forward pass leaves other parameters in it
-    groups = trainer.optimizer.param_groups if trainer.optimizer else []
-    outside = {weight for group in groups for weight in group["params"]} - {*trainer.model.parameters()}
-    return sum(weight.numel() for weight in outside if weight.requires_grad)
 
 
 def warn_of_limits_to_sharing(trainer: PluginTrainer, loader: DataLoader[object], rule: SplitRule) -> None:

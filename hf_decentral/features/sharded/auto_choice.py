@@ -13,14 +13,13 @@ from accelerate import Accelerator
 from torch import nn
 
 from hf_decentral.errors import DecentralizedError
-from hf_decentral.features.auto.checkpoints import CHANGED_LINK_RATIO
 from hf_decentral.job.checkpoint.directory import ACCELERATE_PREFIX, TRAINER_PREFIX, CheckpointDir
 from hf_decentral.job.checkpoint.folder import LAYOUT, read_manifest
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.plugin import launch
 from hf_decentral.plugin.sync_config import build_sync_config
 from hf_decentral.sync.allreduce.reducer.wrapper import name_feature_of_torch_reducer
-from hf_decentral.sync.handlers.state import NEGLIGIBLE_SENDING_SECONDS
+from hf_decentral.sync.handlers.state import CHANGED_LINK_RATIO, NEGLIGIBLE_SENDING_SECONDS
 from hf_decentral.sync.replicas.parameters import get_full_shape
 from hf_decentral.sync.transport import messages
 from hf_decentral.sync.transport.link_test import LinkBandwidth, measure_link_bandwidth, ring_all_reduce_mean_

@@ -30,7 +30,7 @@ from hf_decentral.job.checkpoint.workers import CheckpointablePlugin, choose_ran
 logger = logging.getLogger(__name__)
 
 
-def save_state(
+def save_sharded_state(
     plugin: CheckpointablePlugin, save_stock: Callable[..., Any], *args: Any, **kwargs: Any
 ) -> Any:
     """Run Accelerate's ``save_state``, and add the position of ``plugin.steps``. Collective."""
@@ -44,7 +44,7 @@ def save_state(
     return saved
 
 
-def load_state(
+def load_sharded_state(
     plugin: CheckpointablePlugin,
     load_stock: Callable[..., Any],
     input_dir: str | os.PathLike[str] | None = None,

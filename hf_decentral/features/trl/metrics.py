@@ -21,12 +21,12 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from hf_decentral.features.balance.collectives import watch_collectives
-from hf_decentral.features.balance.heads import is_defined_in, is_method_defined_in
 from hf_decentral.features.trl import causes, samples, table
 from hf_decentral.features.trl.interface import TrlTrainer
 from hf_decentral.features.trl.readers import Interval, Reader, WatchedAttribute, find_reader, list_overrides
 from hf_decentral.job.checkpoint.disks import Gather
+from hf_decentral.sync.transport.interception import watch_collectives
+from hf_decentral.trainer.upstream import is_defined_in, is_method_defined_in
 from hf_decentral.utils.files import get_docs_page_path
 from hf_decentral.utils.log import logger
 from hf_decentral.utils.method_wrappers import Method, TrainerLayer, add_wrapper, wraps_method
@@ -121,7 +121,7 @@ class DeferredMetrics:
 
     @cached_property
     def _untested_versions(self) -> list[str]:
-        own = None if table.is_version_tested() else str(sys.modules["trl"].__version__)
+        own = None if table.is_trl_version_tested() else str(sys.modules["trl"].__version__)
         return [version for version in self._gather(own) if version is not None]
 
     @property

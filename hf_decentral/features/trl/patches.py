@@ -12,12 +12,12 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-from hf_decentral.features.balance.heads import is_method_defined_in
 from hf_decentral.features.trl import causes, table
 from hf_decentral.features.trl.interface import TrlTrainer
 from hf_decentral.features.trl.metrics import DeferredMetrics
 from hf_decentral.features.trl.reference import shard_reference_by_layer
 from hf_decentral.job.checkpoint.disks import elect_one_writer_per_disk
+from hf_decentral.trainer.upstream import is_method_defined_in
 from hf_decentral.utils import network
 from hf_decentral.utils.log import format_with_unit, warn_once
 from hf_decentral.utils.method_wrappers import Method, TrainerLayer, install_wrappers, wraps_method
@@ -27,14 +27,14 @@ _PRECOMPUTE = "_precompute_ref_logps"
 _SCORE = "_generate_and_score_completions"
 
 
-def patch_before_init(trainer: TrlTrainer) -> None:
+def patch_trl_before_init(trainer: TrlTrainer) -> None:
     """Patch what TRL's constructors call."""
     shard_reference_by_layer(type(trainer))
     if hasattr(trainer, _PRECOMPUTE) and is_method_defined_in(trainer, _PRECOMPUTE, ("trl.",)):
         install_wrappers(trainer, partial(_precompute_on_each_disk, trainer))
 
 
-def patch_after_init(trainer: TrlTrainer) -> DeferredMetrics | None:
+def patch_trl_after_init(trainer: TrlTrainer) -> DeferredMetrics | None:
     """Defer the metrics of a known trainer that has other workers. TRL's constructor may not have ended."""
     _warn_of_remote_vllm_server(trainer)
     row = table.find_known_trainer(trainer)
@@ -117,7 +117,7 @@ def _precompute_on_each_disk(
     gather = trainer.plugin.handler.gather
     rank = trainer.accelerator.process_index
     precompute = getattr(type(trainer), _PRECOMPUTE)
-    if not all(gather(table.is_version_tested())):  # it may ask for the file on only one rank
+    if not all(gather(table.is_trl_version_tested())):  # it may ask for the file on only one rank
         return original(dataset, *args, **kwargs)
     accelerator = Overlay(trainer.accelerator, is_main_process=rank == 0)
 

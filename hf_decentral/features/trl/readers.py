@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 
 from transformers import Trainer
 
-from hf_decentral.features.balance.heads import is_defined_in, is_method_defined_in
 from hf_decentral.trainer.own_code import LIBRARIES, find_custom_callback
+from hf_decentral.trainer.upstream import is_defined_in, is_method_defined_in
 
 # The last two are those of context managers and static methods; what these wrap is checked too.
 _LIBRARIES = (*LIBRARIES, "contextlib", "builtins")

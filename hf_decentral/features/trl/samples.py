@@ -13,9 +13,8 @@ from typing import Any
 import torch
 from torch import nn
 
-from hf_decentral.features.balance.heads import is_method_defined_in
 from hf_decentral.features.trl import table
-from hf_decentral.trainer.upstream import is_trl_trainer
+from hf_decentral.trainer.upstream import is_method_defined_in, is_trl_trainer
 
 OUTPUTS = {"entropy": "entropy", "mean_token_accuracy": "is_top1"}
 """Each metric's field in the model's output, which is 0 where there is no label."""
@@ -27,7 +26,7 @@ def can_separate_metrics(trainer: object) -> bool:
         return True
     return (
         table.find_known_trainer(trainer) is table.SFT
-        and table.is_version_tested()
+        and table.is_trl_version_tested()
         and is_method_defined_in(trainer, "compute_loss", (table.SFT.module,))
     )
 

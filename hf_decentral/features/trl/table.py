@@ -132,6 +132,6 @@ def find_known_trainer(trainer: object) -> KnownTrainer | None:
     return next((row for row in (SFT, DPO, KTO, REWARD, GRPO) if row.module in modules), None)
 
 
-def is_version_tested() -> bool:
+def is_trl_version_tested() -> bool:
     """Return whether the table describes the TRL that this process has imported."""
     return str(sys.modules["trl"].__version__).startswith(TESTED_VERSIONS)

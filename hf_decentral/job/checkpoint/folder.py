@@ -62,6 +62,10 @@ _RANK_FILE = re.compile(r"(?:decentral_[a-z]+|rng_state)_([0-9]+)\.[a-z]+")
 _SHARD_FILE = re.compile(r"(?:decentral_common|decentral_shard_|.*/__)([0-9]+)\w*\.(?:pt|distcp)")
 # An empty file with such a name marks a save as unfinished.
 TOKEN_GLOB = "[0-9a-f]" * 32
+CHOSEN_FOR = "chosen_for"
+"""The manifest's entry on the conditions of the choice. It is None if the user has named the method."""
+FIRST_RANK = "first_rank"  # in a worker's file that lacks what the file of this rank has
+UNSAVED_PARAMETERS = "decentral_parameters.safetensors"  # of a rescue, by their place in the optimizer
 
 
 class UnusableCheckpointError(Exception):

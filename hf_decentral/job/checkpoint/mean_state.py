@@ -14,7 +14,6 @@ import torch
 from accelerate import Accelerator
 from torch import Tensor
 
-from hf_decentral.job.checkpoint.flat_shards import FLAT_STATE_KEY
 from hf_decentral.job.checkpoint.folder import (
     WORKER,
     compute_checksum,
@@ -23,7 +22,13 @@ from hf_decentral.job.checkpoint.folder import (
     read_manifest,
     run_on_all_ranks,
 )
-from hf_decentral.job.checkpoint.shards import MOMENTS_ARE_LOST, SavedShard, place_shards, read_state
+from hf_decentral.job.checkpoint.shards import (
+    FLAT_STATE_KEY,
+    MOMENTS_ARE_LOST,
+    SavedShard,
+    place_shards,
+    read_state,
+)
 from hf_decentral.job.checkpoint.snapshot import State, select_local_shard
 from hf_decentral.optimizers import conversion
 from hf_decentral.sync.gossip.registry import find_gossip_handle

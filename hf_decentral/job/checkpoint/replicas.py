@@ -21,7 +21,6 @@ from accelerate import Accelerator
 from torch import Tensor, nn
 
 from hf_decentral.errors import CheckpointError
-from hf_decentral.job.checkpoint import flat_shards
 from hf_decentral.job.checkpoint.commit import CheckpointWriter
 from hf_decentral.job.checkpoint.folder import (
     NO_MODEL_NOTE,
@@ -34,7 +33,7 @@ from hf_decentral.job.checkpoint.folder import (
     read_manifest,
     run_on_all_ranks,
 )
-from hf_decentral.job.checkpoint.shards import read_state
+from hf_decentral.job.checkpoint.shards import find_start, read_state
 from hf_decentral.job.checkpoint.snapshot import ModelWeights, State, get_models
 from hf_decentral.sync.gossip import stopping
 from hf_decentral.sync.handlers.base import SyncHandler
@@ -190,7 +189,7 @@ class _StateDictAverager:
         wide = torch.int64 if exact else torch.complex128 if like.is_complex() else torch.float64
         total = torch.zeros(like.shape, dtype=wide)
         shards = prod(count for _, _, count in self._layout["cuts"].get(name, ()))
-        if flat_shards.find_start(like) is not None:
+        if find_start(like) is not None:
             shards = self._processes // self._workers
         processes = shards if exact or name in self._layout["private"] else self._processes
         for process, values, layout in self._added:
@@ -204,7 +203,7 @@ class _StateDictAverager:
 
 def _add_shard(total: Tensor, saved: Tensor, cuts: Iterable[tuple[int, int, int]]) -> None:
     shard: Any = getattr(saved, "local", saved)  # of a SavedShard
-    if (start := flat_shards.find_start(saved)) is not None:
+    if (start := find_start(saved)) is not None:
         total = total.view(-1)[start : start + len(shard)]
     for dim, index, count in cuts:
         size = total.shape[dim]

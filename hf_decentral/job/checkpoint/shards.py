@@ -1,6 +1,7 @@
 """Store a DTensor as its plain local shard, since a pickled DeviceMesh opens only on the torch that wrote it.
 
 In a file, a shard is ``{"decentral_shard": tensor, "shape": [16, 24], "placements": [{}, {"dim": 0}]}``.
+ZeRO keeps ranges of the flattened parameters, whose shards have ``"placements": [{"start": 96}]``.
 """
 
 from __future__ import annotations
@@ -17,17 +18,22 @@ from accelerate.utils import load
 from torch import Tensor, nn
 from torch.utils._pytree import tree_any, tree_map, tree_map_only
 
-from hf_decentral.job.checkpoint import flat_shards
 from hf_decentral.migrations.tensors import replace_pickled_dtensors
 from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
 from hf_decentral.sync.replicas.parameters import is_dtensor, to_local
 from hf_decentral.utils.shard_reads import read_local_state
 
 MOMENTS_ARE_LOST = "moments_are_lost"  # in a loaded state whose optimizer.pt was deleted or replaced
-_SHARD = flat_shards.SHARD
 _REFERENCE = "decentral_file"
 # Each argument of a placement, with the class that it implies. Replicate has none.
 _PLACEMENTS = {"split_factor": "_StridedShard", "dim": "Shard", "reduce_op": "Partial"}
+State = dict[str, Any]
+SHARD = "decentral_shard"
+_START = "start"
+ENGINE_KEY = "deepspeed_engine"
+"""The key of DeepSpeed's counters, loss scale and schedule in an optimizer's saved state."""
+FLAT_STATE_KEY = "deepspeed_flat_state"
+"""The key of moments that cannot be split by parameter. They fit only the process that saved them."""
 
 
 class SavedShard(Tensor):
@@ -52,7 +58,7 @@ def write_state(state: Any, path: Path) -> None:
 
     def encode(item: Any) -> dict[str, Any]:
         local = to_local(item).detach()
-        return {_SHARD: local, "shape": list(item.shape), "placements": _describe_placements(item)}
+        return {SHARD: local, "shape": list(item.shape), "placements": _describe_placements(item)}
 
     # tree_map drops the modules' versions from a state dict, so an unsharded state is left alone.
     if tree_any(is_dtensor, state):
@@ -113,11 +119,11 @@ def read_state(path: Path, mmap: bool = False) -> dict[str, Any]:
     """
 
     def is_shard(item: Any) -> bool:
-        return isinstance(item, dict) and _SHARD in item
+        return isinstance(item, dict) and SHARD in item
 
     def decode(item: Any) -> SavedShard:
-        shard = Tensor._make_wrapper_subclass(SavedShard, item["shape"], dtype=item[_SHARD].dtype)
-        shard.local = item[_SHARD]
+        shard = Tensor._make_wrapper_subclass(SavedShard, item["shape"], dtype=item[SHARD].dtype)
+        shard.local = item[SHARD]
         shard.placements = item["placements"]
         return shard
 
@@ -163,8 +169,8 @@ def place_shards(models: Sequence[nn.Module], *states: Any) -> Any:
     def place(first: Any, *others: Any) -> Any:
         if not isinstance(first, SavedShard):
             return first
-        if flat_shards.find_start(first) is not None:
-            return flat_shards.join_shards([first, *others])
+        if find_start(first) is not None:
+            return join_shards([first, *others])
         dim = first.placements[-1].get("dim")
         data = first.local if dim is None else torch.cat([shard.local for shard in (first, *others)], dim)
         if mesh is None:
@@ -177,3 +183,36 @@ def place_shards(models: Sequence[nn.Module], *states: Any) -> Any:
         return DTensor.from_local(local, mesh, placements, shape=first.shape, stride=first.stride()).cpu()
 
     return tree_map(place, *states)
+
+
+def encode_shard(values: Tensor, shape: Sequence[int], start: int) -> State:
+    """Return the elements of a tensor from ``start`` on, as a file holds them."""
+    return {SHARD: values, "shape": list(shape), "placements": [{_START: start}]}
+
+
+def find_start(saved: Any) -> int | None:
+    """Return where a loaded shard begins in its flattened tensor; None if it is no such range."""
+    start: int | None = getattr(saved, "placements", [{}])[-1].get(_START)
+    return start
+
+
+def find_range(saved: Any, shape: Sequence[int], start: int, size: int) -> Tensor | None:
+    """Return some elements of a whole tensor, or of an encoded or loaded shard; None if it lacks them."""
+    if isinstance(saved, dict):
+        values = saved[SHARD]
+        saved_shape = saved["shape"]
+        first = saved["placements"][-1][_START]
+    else:
+        values = getattr(saved, "local", saved)
+        saved_shape = saved.shape
+        first = find_start(saved) or 0
+    found: Tensor = values.reshape(-1)[max(0, start - first) :][:size]
+    fits = list(saved_shape) == list(shape) and len(found) == size and (first <= start or not size)
+    return found if fits else None
+
+
+def join_shards(shards: Sequence[Any]) -> Any:
+    """Return the whole tensor if these loaded shards cover it, and otherwise the first shard."""
+    if sum(shard.local.numel() for shard in shards) != shards[0].numel():
+        return shards[0]
+    return torch.cat([shard.local for shard in shards]).view(shards[0].shape)

@@ -11,12 +11,14 @@ from typing import Any, Protocol
 from accelerate import Accelerator
 from torch import nn
 
+from hf_decentral import features
 from hf_decentral.errors import CheckpointError
-from hf_decentral.features.auto import checkpoints as choices
 from hf_decentral.job.checkpoint import deduplication, edits
 from hf_decentral.job.checkpoint.commit import CheckpointWriter
 from hf_decentral.job.checkpoint.disks import Gather
 from hf_decentral.job.checkpoint.folder import (
+    CHOSEN_FOR,
+    FIRST_RANK,
     LAYOUT,
     NODE_RANKS,
     REPLICAS,
@@ -114,9 +116,7 @@ def write_worker_file(plugin: CheckpointablePlugin, writer: CheckpointWriter, st
     rank = plugin.accelerator.process_index
     deduplication.narrow_stream_storages(state)
     if plugin.handler.node is not None:
-        from hf_decentral.features.nodes.checkpoints import drop_common_state
-
-        state = drop_common_state(state, plugin.accelerator, plugin.handler.node)
+        state = features.drop_common_state(state, plugin.accelerator, plugin.handler.node)
     # A Trainer's writer has written its stock files by now, so its own file can refer to them.
     if can_deduplicate_against_stock_files(plugin, writer.disks) and (writer.path / TRAINER_STATE).is_file():
         if writer.is_writer:
@@ -142,8 +142,6 @@ def collect_residuals(plugin: CheckpointablePlugin) -> list[State]:
 
 def read_worker_file(plugin: CheckpointablePlugin, folder: Path) -> State:
     """Return the saved state that this worker resumes from, on the CPU."""
-    from hf_decentral.features.nodes.checkpoints import add_common_state
-
     # The file is memory-mapped only if loading copies its tensors. A mapped tensor that the optimizer kept
     # would keep a deleted checkpoint on the disk.
     is_copied = plugin.accelerator.device.type != "cpu" or plugin.handler.config.mesh is not None
@@ -151,7 +149,9 @@ def read_worker_file(plugin: CheckpointablePlugin, folder: Path) -> State:
     state = upgrade_worker_state(read_state(path, mmap=is_copied), path)
     if is_copied and "optimizers" in state:
         state["optimizers"] = clone_step_counts(state["optimizers"])
-    return add_common_state(state, folder, plugin.accelerator.device)
+    if FIRST_RANK in state:
+        state = features.add_common_state(state, folder, plugin.accelerator.device)
+    return state
 
 
 def choose_rank_to_load_from(plugin: CheckpointablePlugin, folder: Path) -> int:
@@ -276,7 +276,7 @@ def describe_run(plugin: CheckpointablePlugin) -> dict[str, Any]:
         "topology": plugin.topology,
         "averaging": plugin.averaging,
         "has_adapter_format": True,
-        choices.CHOSEN_FOR: choices.describe_conditions(plugin.handler.state) if plugin.is_choosing else None,
+        CHOSEN_FOR: features.describe_conditions(plugin.handler.state) if plugin.is_choosing else None,
     }
     if plugin.stock_files.layout:
         entries[LAYOUT] = plugin.stock_files.layout
@@ -307,11 +307,11 @@ def agree_on_saved_formats(plugin: CheckpointablePlugin, folder: Path) -> list[s
     if plugin.averaging == AUTO_FORMAT:
         state = plugin.handler.state
         is_own = manifest.get("averaging", AUTO_FORMAT) == AUTO_FORMAT
-        if not (is_own and choices.keeps_choice(state, manifest)):
+        if not (is_own and features.keeps_choice(state, manifest)):
             return None
         kept = [name if name in (*allowed, *DENSE_CHOICES, *ADAPTER_CHOICES) else "" for name in saved]
         if any(kept):
-            choices.restore_choice(state, manifest, next(filter(None, reversed(kept))))
+            features.restore_choice(state, manifest, next(filter(None, reversed(kept))))
         return kept
 
     base_formats = plugin.averaging, *allowed
@@ -407,11 +407,11 @@ def restore_worker_states(
     has_other_nodes = manifest.get(NODE_RANKS) != describe_run(plugin).get(NODE_RANKS)
     # The plan of streamed gossip depends only on the machines; any other topology depends on the workers.
     keeps_plan = not has_other_nodes or has_shared_model(manifest)
-    keeps_plan = keeps_plan and choices.keeps_choice(plugin.handler.state, manifest)
+    keeps_plan = keeps_plan and plugin.is_choosing and features.keeps_choice(plugin.handler.state, manifest)
     if plugin.is_choosing and plugin.averaging != AUTO_FORMAT:  # it chooses how to gossip
         plugin.handler.state.choice = None
         if exact and keeps_plan:
-            choices.restore_choice(
+            features.restore_choice(
                 plugin.handler.state, manifest, manifest.get("averaging", plugin.averaging)
             )
     plugin.restore_auto_topology(state["optimizers"], exact and keeps_plan)
@@ -457,11 +457,9 @@ def _restore_shared_model(plugin: CheckpointablePlugin, folder: Path, state: Sta
 
 def _join_replicas_of_node(plugin: CheckpointablePlugin, folder: Path, state: State) -> None:
     """Make ``state`` equal on the processes of a node that is now one worker, and say so. Collective."""
-    from hf_decentral.features.nodes.checkpoints import join_replicas
-
     node = plugin.handler.node
     if node is not None:
-        start = join_replicas(state, plugin.accelerator, node)
+        start = features.join_replicas(state, plugin.accelerator, node)
         message = f"{folder} has other workers than these nodes. A node's GPUs continue with their {start}."
         if NODE_RANKS not in read_manifest(folder):
             message += " To continue exactly as before, set gossip_between=gpus."

@@ -10,9 +10,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
+from hf_decentral import features
 from hf_decentral.errors import SettingsError, out_of_range_error, unsupported_period_error
 from hf_decentral.job.config.methods import label_method
-from hf_decentral.job.config.settings import Settings, import_algorithms_module
+from hf_decentral.job.config.settings import Settings
 from hf_decentral.job.config.strategy import (
     ALLREDUCE,
     AUTO,
@@ -103,7 +104,7 @@ def _apply_algorithm_settings(
         if values["period"] is not None:
             raise unsupported_period_error(None, values["topology"], values["period"])
         return
-    algorithm = import_algorithms_module().build(name)
+    algorithm = features.algorithms.build(name)
     if algorithm.alone:
         raise SettingsError(
             f"algorithm={name!r} was given to a run of real processes",

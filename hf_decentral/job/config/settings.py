@@ -12,6 +12,7 @@ from dataclasses import Field, dataclass, fields, make_dataclass
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Optional, TypedDict, get_type_hints
 
+from hf_decentral import features
 from hf_decentral.job.config.hosts import parse_hosts
 from hf_decentral.job.config.options import option
 from hf_decentral.job.config.strategy import ALLREDUCE, AUTO, GPUS, METHODS, NODES, SyncStrategy
@@ -35,13 +36,6 @@ from hf_decentral.utils.network import COMM_TIMEOUT, JOIN_TIMEOUT, LIGHTHOUSE_CO
 
 if TYPE_CHECKING:
     from hf_decentral.optimizers.algorithms import Algorithm
-
-
-def import_algorithms_module() -> Any:
-    """Import and return the module that defines the named algorithms; most runs do not need it."""
-    from hf_decentral.optimizers import algorithms
-
-    return algorithms
 
 
 @dataclass(frozen=True)
@@ -117,7 +111,7 @@ class Settings:
     algorithm: str | None = option(
         "A published algorithm, such as slowmo, diloco or choco; see `hf-decentral algorithms`. "
         "It chooses the settings and the optimizer that are not given.",
-        parse=make_choice_parser(lambda: import_algorithms_module().names()),
+        parse=make_choice_parser(lambda: features.algorithms.names()),
     )
     period: int | None = option(
         "Steps from one exchange of the algorithm to the next. Default: the algorithm's.",
@@ -204,7 +198,7 @@ class Settings:
 
     def build_algorithm(self) -> Algorithm | None:
         """Return the algorithm that the ``algorithm`` setting names, or None if it is not set."""
-        return None if self.algorithm is None else import_algorithms_module().build(self.algorithm)
+        return None if self.algorithm is None else features.algorithms.build(self.algorithm)
 
     @property
     def is_accum_set_by_user(self) -> bool:

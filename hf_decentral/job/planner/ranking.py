@@ -29,38 +29,6 @@ class Cost(NamedTuple):
         return self.step_seconds * self.step_ratio
 
 
-class Choice(NamedTuple):
-    """What ``auto`` has chosen in a run, and the figures behind that. They are 0 if no step was timed.
-
-    Attributes:
-        averaging: a gradient format, or gossip's averaging. All-Reduce in ``plain`` is the stock job.
-        step_seconds: the timed step of that method.
-        stock_seconds: the step of the same job without this package.
-        is_stock_timed: whether that was timed. If not, it is the time in which the link carries its bytes,
-            and so a lower bound.
-        obstacle: what has ruled out other methods, as a phrase such as "sparse gradients".
-        is_from_checkpoint: whether a resumed run has kept its earlier choice.
-        gossip_doubt: why gossip may not suit the script, as a clause; empty unless it would be worth a try.
-        needs_known_loop: whether the choice holds only while ``auto`` knows the script's whole loop.
-        topology: ``"allreduce"``, or the topology on which the workers gossip.
-        is_final: False while methods are being tried, of which this is one.
-        unwatched_steps: the steps before this choice's trial in which the link may have changed already.
-    """
-
-    averaging: str
-    step_seconds: float = 0.0
-    step_ratio: float = 1.0
-    stock_seconds: float = 0.0
-    is_stock_timed: bool = False
-    obstacle: str = ""
-    is_from_checkpoint: bool = False
-    gossip_doubt: str = ""
-    needs_known_loop: bool = False
-    topology: str = "allreduce"
-    is_final: bool = True
-    unwatched_steps: int = 0
-
-
 def choose_method[Method](costs: Mapping[Method, Cost]) -> Method:
     """Return the method that the planner expects ``auto`` to take.
 

@@ -39,8 +39,8 @@ from torch._compile import _disable_dynamo
 from torch.autograd import Variable
 from torch.nn.parallel import DistributedDataParallel
 
+from hf_decentral import features
 from hf_decentral.errors import ParameterError, out_of_range_error
-from hf_decentral.features.sharded.fsdp.buffer import FsdpBuffer
 from hf_decentral.sync.allreduce.buckets import count_trainable_elements, get_trainable_shapes
 from hf_decentral.sync.allreduce.ddp_messages import UsedParametersGroup, broadcast_buffers_early
 from hf_decentral.sync.allreduce.mean import HostMean, add_across_devices, split_by_parameter
@@ -107,7 +107,7 @@ class QuantizedAllReduce:
         self._fsdp_modules: WeakSet[Any] = WeakSet()
         # State of the current backward pass:
         self._buckets: list[tuple[torch.futures.Future[Tensor], Tensor]] = []
-        self._postponed: dict[str, FsdpBuffer] = {}  # by module
+        self._postponed: dict[str, features.FsdpBuffer] = {}  # by module
         self._step_ended = True
 
     @property
@@ -402,7 +402,7 @@ class QuantizedAllReduce:
             buffer.record_stream(torch.cuda.current_stream())
         if module in self._postponed:  # it ran twice, and FSDP2 is about to add to its gradients
             self._average_postponed()
-        contents = FsdpBuffer(buffer, sys._getframe(1).f_locals, self._names)
+        contents = features.FsdpBuffer(buffer, sys._getframe(1).f_locals, self._names)
         sizes = {name: math.prod(shape) for name, shape in contents.shapes.items()}
         gradients = split_by_parameter(buffer, sizes)
         if self._kept_residuals is not None:

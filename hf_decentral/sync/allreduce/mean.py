@@ -14,16 +14,15 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 from torch.optim import Optimizer
 
+from hf_decentral import features
 from hf_decentral.errors import SettingsError
-from hf_decentral.features import load_feature
-from hf_decentral.job.planner.ranking import Choice
 from hf_decentral.migrations.tensors import split_buffer_residual
 from hf_decentral.sync.allreduce.low_bit_rule import (
     MASKS,
@@ -50,6 +49,9 @@ from hf_decentral.sync.transport.link_test import LinkBandwidth
 from hf_decentral.sync.transport.pinned import WIDE_MEMORY_MARGIN, read_spare_gpu_bytes
 from hf_decentral.sync.transport.stopwatch import read_clock_after_device_sync
 from hf_decentral.utils.log import announce, warn_once
+
+if TYPE_CHECKING:
+    from hf_decentral.sync.handlers.state import Choice
 
 MIN_ELEMENTS_TO_COMPILE = 1 << 25  # gradient elements per process; with fewer, compiling does not pay off
 # Steps times elements, from which a compiled quantizer saves more time than compiling it takes.
@@ -153,7 +155,7 @@ class HostMean:
         self._select_format("")
         self.observer: FormatObserver | None = None
         if formats.list_choices(averaging) and self.position.hosts > 1:
-            self.observer = load_feature("format choice")(self, is_elastic=in_order)
+            self.observer = features.FormatChooser(self, is_elastic=in_order)
         if caution := formats.get_loss_warning(averaging):
             warn_once(caution)
         self.reducers: dict[str, QuantizedReducer] = {}

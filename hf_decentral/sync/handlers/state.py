@@ -6,14 +6,15 @@ import logging
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import WeakSet, ref
 
 import torch.distributed as dist
 from torch import nn
 from torch._C._distributed_c10d import PrefixStore, Store
 
-from hf_decentral.job.planner.ranking import Choice
+from hf_decentral.sync.allreduce.look_ahead import is_adam
+from hf_decentral.sync.allreduce.low_bit_rule import RunConditions, are_known_optimizers
 from hf_decentral.sync.codecs.gradients.formats import PLAIN, are_betas_tested_below_4_bits
 from hf_decentral.sync.replicas.machines import get_machine_names
 from hf_decentral.sync.transport.link_test import LinkBandwidth
@@ -23,10 +24,48 @@ from hf_decentral.utils.launched import read_launch_info
 if TYPE_CHECKING:
     from hf_decentral.sync.allreduce.low_bit_rule import RunConditions
 
+if TYPE_CHECKING:
+    pass
+
+
 logger = logging.getLogger(__name__)
 OWN_LOOP = "the script's own training loop"
 NEGLIGIBLE_SENDING_SECONDS = 0.05
 """A shorter transfer shows the overheads of the hosts more than their link."""
+CHANGED_LINK_RATIO = 2.0  # two tests of one link differ by less
+SCRIPT_HOOK = "the script's own communication hook"
+
+
+class Choice(NamedTuple):
+    """What ``auto`` has chosen in a run, and the figures behind that. They are 0 if no step was timed.
+
+    Attributes:
+        averaging: a gradient format, or gossip's averaging. All-Reduce in ``plain`` is the stock job.
+        step_seconds: the timed step of that method.
+        stock_seconds: the step of the same job without this package.
+        is_stock_timed: whether that was timed. If not, it is the time in which the link carries its bytes,
+            and so a lower bound.
+        obstacle: what has ruled out other methods, as a phrase such as "sparse gradients".
+        is_from_checkpoint: whether a resumed run has kept its earlier choice.
+        gossip_doubt: why gossip may not suit the script, as a clause; empty unless it would be worth a try.
+        needs_known_loop: whether the choice holds only while ``auto`` knows the script's whole loop.
+        topology: ``"allreduce"``, or the topology on which the workers gossip.
+        is_final: False while methods are being tried, of which this is one.
+        unwatched_steps: the steps before this choice's trial in which the link may have changed already.
+    """
+
+    averaging: str
+    step_seconds: float = 0.0
+    step_ratio: float = 1.0
+    stock_seconds: float = 0.0
+    is_stock_timed: bool = False
+    obstacle: str = ""
+    is_from_checkpoint: bool = False
+    gossip_doubt: str = ""
+    needs_known_loop: bool = False
+    topology: str = "allreduce"
+    is_final: bool = True
+    unwatched_steps: int = 0
 
 
 @dataclass(frozen=True)
@@ -204,8 +243,7 @@ class RunState:
 
     def get_run_conditions(self, link_users: float = 1.0, can_use_idle_link: bool = False) -> RunConditions:
         """Return the facts from which a gradient format is chosen, if ``link_users`` share the link."""
-        from hf_decentral.sync.allreduce.look_ahead import is_adam
-        from hf_decentral.sync.allreduce.low_bit_rule import RunConditions, are_known_optimizers
+        from hf_decentral.sync.allreduce.low_bit_rule import RunConditions
 
         betas = self.find_betas_untested_below_4_bits()
         names = " and ".join(optimizer_type.__name__ for optimizer_type in self.optimizer_types)

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
     from hf_decentral.sync.transport import Transport
 
+
 _IS_SLICE_ATTRIBUTE = "_hf_decentral_is_slice"
 # all_finite() sums each tensor. For CPU tensors up to this size, it is faster to concatenate them and sum
 # once.
@@ -106,6 +107,18 @@ def reshard_fsdp_modules(modules: Iterable[FSDPModule]) -> None:
 def get_script_optimizer(optimizer: Optimizer) -> Optimizer:
     """Return the optimizer that the script has built. Under ZeRO, the package sees a stand-in for it."""
     return cast(Optimizer, vars(optimizer).get("flat_optimizer", optimizer))
+
+
+def list_nested_optimizers(optimizer: Any) -> list[Any]:
+    """Return an optimizer and those inside it, outermost first. Accelerate's wrapper is one example."""
+    inner = getattr(optimizer, "optimizer", None)
+    return [optimizer] if inner is None or inner is optimizer else [optimizer, *list_nested_optimizers(inner)]
+
+
+def get_optimizer_class_name(optimizer: Any) -> str:
+    """Return the class name of the optimizer that does the update, however it is wrapped."""
+    name = type(list_nested_optimizers(get_script_optimizer(optimizer))[-1]).__name__
+    return "the one in DeepSpeed's config" if name == "DummyOptim" else name
 
 
 def has_pretrained_weights(model: nn.Module) -> bool:

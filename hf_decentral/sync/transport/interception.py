@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cache, partial, wraps
-from typing import Any
+from typing import Any, ClassVar
 from weakref import WeakKeyDictionary
 
+import torch
 import torch.distributed as dist
 from torch import Tensor
 from torch._compile import _disable_dynamo
@@ -95,3 +96,65 @@ def wrap_process_group_methods(prefixes: tuple[str, ...] = _METHOD_PREFIXES) -> 
             is_collective = name.lstrip("_").startswith(prefixes) and not name.startswith("__")
             if is_collective and hasattr(dist.ProcessGroup, name):
                 setattr(owner, name, wrap(name, getattr(owner, name)))
+
+
+class PassInterrupted(BaseException):
+    """Ends a pass that will be repeated. It is no Exception, so that a script's handlers let it through."""
+
+
+class CollectiveWatch:
+    """Passes the name of each collective of this thread or of autograd to ``on_call``, which may raise."""
+
+    _active: ClassVar[CollectiveWatch | None] = None
+
+    def __init__(self, on_call: Callable[[str], None]) -> None:
+        self._on_call = on_call
+        self._thread = threading.get_ident()
+        wrap_process_group_methods()
+
+    def start(self) -> None:
+        """Begin or resume watching."""
+        CollectiveWatch._active = self
+
+    def stop(self) -> None:
+        """Let collectives pass unseen."""
+        if CollectiveWatch._active is self:
+            CollectiveWatch._active = None
+
+    @contextmanager
+    def pause(self) -> Iterator[None]:
+        """Let the collectives inside the context pass unseen."""
+        active = CollectiveWatch._active
+        CollectiveWatch._active = None
+        try:
+            yield
+        finally:
+            CollectiveWatch._active = active
+
+    @classmethod
+    def notify(cls, name: str, group: dist.ProcessGroup) -> None:
+        """Tell the active watch, if any, of a collective that is about to start."""
+        if (watch := cls._active) is None or group.size() == 1:
+            return
+        if threading.get_ident() == watch._thread or torch._C._current_graph_task_id() != -1:
+            watch._on_call(name)
+
+
+observers.append(CollectiveWatch.notify)
+
+
+@contextmanager
+def watch_collectives(on_call: Callable[[str], None]) -> Iterator[None]:
+    """Pass the names of the collectives inside the context to ``on_call``, in place of an outer watch."""
+    watch = CollectiveWatch(on_call)
+    with watch.pause():
+        watch.start()
+        yield
+
+
+def count_backend_calls(device: torch.device) -> int:
+    """Return the default group's calls so far, with those of compiled and C++ code, which no watch sees."""
+    with suppress(AttributeError, RuntimeError):  # not every backend counts them
+        backend = dist.distributed_c10d._get_default_group()._get_backend(device)
+        return int(backend._get_sequence_number_for_group())  # type: ignore[attr-defined]
+    return 0

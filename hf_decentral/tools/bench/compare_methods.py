@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
+from hf_decentral import features
 from hf_decentral.errors import SettingsError, unknown_name_error
-from hf_decentral.job.config.settings import import_algorithms_module
 from hf_decentral.sync.codecs.gradients import formats
 from hf_decentral.utils.files import make_console
 from hf_decentral.utils.names import split_outside_parentheses
@@ -85,7 +85,7 @@ def parse_method(name: str) -> ComparedMethod:
         averaging = formats.normalize_format_name(name)
         return ComparedMethod(name, name, (("method", "compression"), ("averaging", averaging)))
 
-    algorithms = import_algorithms_module().names()
+    algorithms = features.algorithms.names()
     if name not in algorithms:
         raise unknown_name_error(
             "method for --methods", name, [*DEFAULT_METHODS, *formats.FORMATS, *algorithms]

@@ -8,13 +8,14 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from hf_decentral import features
 from hf_decentral import topology as topologies
 from hf_decentral.errors import LaunchError, out_of_range_error
 from hf_decentral.job.checkpoint.directory import (
     RUN_FOLDER_PREFIX,
     TRAINER_PREFIX,
 )
-from hf_decentral.job.config.settings import FLAG_FIELDS, import_algorithms_module
+from hf_decentral.job.config.settings import FLAG_FIELDS
 from hf_decentral.job.config.strategy import AUTO, COMPRESSION
 from hf_decentral.sync.codecs.gradients.formats import QUANTIZED, get_gradient_format_title
 from hf_decentral.tools.bench.compare_methods import parse_method
@@ -63,7 +64,7 @@ def _build_compared_variant(name: str) -> TrainingVariant:
         return TrainingVariant(method.label, "allreduce", flags={"powersgd_rank": method.rank})
     flags = {FLAG_FIELDS[setting]: value for setting, value in method.settings}
     if "algorithm" in flags:
-        flags["optim"] = import_algorithms_module().build(name).optimizer
+        flags["optim"] = features.algorithms.build(name).optimizer
     return TrainingVariant(method.label, None, None, flags)
 
 
@@ -100,7 +101,7 @@ def get_variant(name: str) -> TrainingVariant:
             raise out_of_range_error("--variants", name, "a rank of 1 to 9,999", "write ddp_powersgd:4")
         return _build_compared_variant(f"powersgd({match[1]})" if match[1] else "powersgd")
     topology, _, averaging = name.partition("+")
-    if topology not in topologies.names() and name in import_algorithms_module().names():
+    if topology not in topologies.names() and name in features.algorithms.names():
         return _build_compared_variant(name)
     label = f"All-Reduce, {averaging}" if topology == "allreduce" else f"{{optim}} on {name}"
     return TrainingVariant(label, topology, averaging or "plain")

@@ -2,23 +2,19 @@
 
 from __future__ import annotations
 
-import math
 import statistics
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-import torch
 from torch import nn
 
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.sync.gossip import stopping
-from hf_decentral.sync.gossip.reads.patches import use_local_weights
 from hf_decentral.sync.replicas.machines import get_machine
-from hf_decentral.sync.replicas.parameters import count_ranks_holding_same_shard, get_params, to_local
+from hf_decentral.sync.replicas.parameters import to_local
 from hf_decentral.sync.transport.processes import compute_ring_traffic_factor
 from hf_decentral.sync.transport.stopwatch import read_clock_after_device_sync
 from hf_decentral.tools.experiments.core_usage import CoreUsage
-from hf_decentral.utils.log import warn_once
 
 
 class _NetworkTraffic:
@@ -163,43 +159,3 @@ class ThroughputMeter:
         """The mean number of training steps per second, over all timed intervals."""
         seconds = sum(seconds for seconds, _ in self._spans)
         return sum(steps for _, steps in self._spans) / seconds if seconds else 0.0
-
-
-@torch.no_grad()
-@use_local_weights()
-def estimate_consensus_distance(plugin: DecentralizedPlugin) -> float:
-    """Estimate the RMS distance of the workers' weights from their mean by random projection. Collective.
-
-    The exact value would take an All-Reduce of the whole model. The estimate sends only 2 kB, and does not
-    disturb gossip in progress. Its standard error is under 5 % if the workers' differences are spread over
-    many parameters. The first result that is not finite gives a warning.
-    """
-    if not plugin.handler.measures_distance:
-        return float("nan")
-    handles = plugin.handles
-    if not handles or plugin.workers == 1:
-        return 0.0
-    from hf_decentral.sync.gossip.schedule import SKETCH_WIDTH, RandomProjection  # only gossip needs it
-
-    transport = handles[0].transport
-    sketcher = RandomProjection()
-    sketch = torch.zeros((1, SKETCH_WIDTH), dtype=torch.float64, device=plugin.accelerator.device)
-    params = (p for handle in handles for p in handle.slices.list_slices(get_params(handle.optimizer)))
-    for number, p in enumerate(dict.fromkeys(params)):
-        if p.requires_grad:
-            sketcher.add_to_sketch(
-                to_local(p).flatten()[None],
-                number,
-                sketch,
-                count_ranks_holding_same_shard(p, len(transport.shard_group)) ** -0.5,
-            )
-    sketches = torch.cat(transport.gather(sketch.cpu()))  # one message, where two means take many round trips
-    squared = float((sketches - sketches.mean(0)).square().sum(1).mean())
-    distance = float(sum(transport.gather_in_shard_group(squared)) ** 0.5)
-    if not math.isfinite(distance):  # the Trainer's log hides a loss that is not finite
-        warn_once(
-            "The consensus distance is not finite: a worker's weights are NaN or infinite, and training will "
-            "not recover. Stop the run, and resume an earlier checkpoint with a lower learning rate. If this "
-            "is the first log line, check the loaded model; ZeRO-3 on CPUs needs DeepSpeed 0.19.8 or newer."
-        )
-    return distance

@@ -11,13 +11,14 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import asdict, replace
 from datetime import timedelta
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import torch
 from accelerate import PartialState
 from accelerate.utils import InitProcessGroupKwargs, ProjectConfiguration
 
 from hf_decentral.errors import LeftBehind, SettingsError, out_of_range_error
+from hf_decentral.features.report import RunReport
 from hf_decentral.job.checkpoint.launcher_files import RESUME_VARIABLE
 from hf_decentral.job.config.settings import get_settings_from_flags
 from hf_decentral.plugin.devices import should_use_cpu
@@ -137,7 +138,7 @@ class PretrainingHarness:
             CheckpointError: a new run would overwrite checkpoints, or a resumed one finds another run's.
         """
         self._plugin = plugin
-        plugin.report.record.advises_auto = False
+        cast(RunReport, plugin.report).record.advises_auto = False
         settings = self._settings
         if not plugin.accelerator.is_main_process:
             script_process.hide_data_messages()

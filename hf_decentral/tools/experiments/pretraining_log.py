@@ -18,11 +18,12 @@ from tqdm import tqdm
 
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.tools.experiments.compare import add_time_to_baseline_loss, describe_methods_vs_baseline
-from hf_decentral.tools.experiments.meter import ThroughputMeter, estimate_consensus_distance
+from hf_decentral.tools.experiments.meter import ThroughputMeter
 from hf_decentral.tools.experiments.results import MethodRuns, read_run
 from hf_decentral.tools.experiments.run_folder import RunFolder, check_loss, mark_unfinished
 from hf_decentral.tools.experiments.run_length import TrainingDuration
 from hf_decentral.tools.experiments.script_process import describe_averaging, describe_optimizer
+from hf_decentral.trainer.consensus import estimate_consensus_distance
 
 logger = logging.getLogger(__name__)
 

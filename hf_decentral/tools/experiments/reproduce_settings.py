@@ -10,7 +10,7 @@ from dataclasses import MISSING, dataclass, fields
 from pathlib import Path
 from typing import Any
 
-from hf_decentral import topology
+from hf_decentral import features, topology
 from hf_decentral.errors import SettingsError, out_of_range_error
 from hf_decentral.job.config.flag_values import (
     check_averaging_spelling,
@@ -19,7 +19,6 @@ from hf_decentral.job.config.flag_values import (
     parse_name_list,
 )
 from hf_decentral.job.config.options import option
-from hf_decentral.job.config.settings import import_algorithms_module
 from hf_decentral.tools.experiments import catalog
 from hf_decentral.tools.experiments.experiment import Experiment, choose_size_preset, parse_flags
 from hf_decentral.tools.experiments.preflight import import_script
@@ -182,7 +181,7 @@ def _check_variant_name(name: str, workers: int) -> None:
     if variant.topology.isidentifier():
         known = {*catalog.VARIANTS, *topology.names()}
         if variant.topology not in known and name == variant.topology:
-            known.update(import_algorithms_module().names())  # this loads torch, so only for the message
+            known.update(features.algorithms.names())  # this loads torch, so only for the message
         check_known_name("variant", variant.topology, known)
     if variant.topology == "allreduce":
         from hf_decentral.sync.codecs.gradients.formats import check_all_reduce_averaging  # imports torch

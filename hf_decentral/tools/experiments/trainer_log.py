@@ -6,9 +6,11 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from transformers import TrainerCallback
+
 from hf_decentral.plugin.plugin import DecentralizedPlugin
+from hf_decentral.tools.experiments.meter import ThroughputMeter
 from hf_decentral.tools.experiments.run_folder import append_metrics, mark_unfinished, truncate_metrics
-from hf_decentral.trainer.consensus import StepTimer
 
 _COLUMNS = {
     "loss": "train_loss",
@@ -17,6 +19,37 @@ _COLUMNS = {
     "consensus_distance": "consensus_distance",
 }
 _SCORE_PREFIX = "test_"
+
+
+class StepTimer(TrainerCallback):
+    """Times a Trainer's steps, without evaluations and checkpoints."""
+
+    def __init__(self, plugin: DecentralizedPlugin) -> None:
+        self.meter = ThroughputMeter(plugin)
+        self._is_running = False
+
+    def on_step_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        """Start timing training steps, unless the timer is already running."""
+        if not self._is_running:
+            self.meter.start(state.global_step)
+            self._is_running = True
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        """Pause the timer before an evaluation or checkpoint; before a log entry, only update its totals."""
+        pauses = control.should_evaluate or control.should_save or control.should_training_stop
+        if self._is_running and pauses:
+            self.meter.stop(state.global_step)
+            self._is_running = False
+        elif self._is_running and control.should_log:
+            self.meter.update_totals(state.global_step)
+
+    def on_epoch_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        """Pause the timer before the evaluation or checkpoint at the end of an epoch."""
+        self.on_step_end(args, state, control)
+
+    def on_unscheduled_save(self, args: Any, state: Any, control: Any) -> None:
+        """Pause the timer before the checkpoint that a signal has asked for."""
+        self.on_step_end(args, state, control)
 
 
 class MetricsLogCallback(StepTimer):

@@ -6,11 +6,12 @@ import logging
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import datasets
 from transformers import IntervalStrategy
 
+from hf_decentral.features.report import RunReport
 from hf_decentral.job.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
 from hf_decentral.job.checkpoint.folder import lacks_averaged_weights
 from hf_decentral.sync.codecs.gradients.formats import is_quantized
@@ -117,7 +118,7 @@ class TranslationHarness:
         """
         self.trainer = trainer
         self._pairs = pairs
-        trainer.plugin.report.record.advises_auto = False
+        cast(RunReport, trainer.plugin.report).record.advises_auto = False
         # The loss is the mean over a batch's tokens. Given their count, the stock Trainer would multiply it
         # by the number of workers.
         trainer.model_accepts_loss_kwargs = False

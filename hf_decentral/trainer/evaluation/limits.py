@@ -10,10 +10,11 @@ import torch
 from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard
 from torch import Tensor, nn
 
-from hf_decentral.features.balance.heads import is_method_defined_in
+from hf_decentral.errors import MismatchError
 from hf_decentral.sync.replicas.checksums import compute_tensor_checksum, list_plain_tensors
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.own_code import find_custom_callback, find_custom_layer, join_models
+from hf_decentral.trainer.upstream import is_method_defined_in
 from hf_decentral.utils.log import print_notice_once_per_terminal
 
 _LABEL_METHODS = ("prediction_step", "_prepare_inputs", "_get_num_items_in_batch")
@@ -166,3 +167,7 @@ def _sum_first_weights(model: nn.Module) -> Tensor:
                 first = plain.flatten()[:_SAMPLED_ELEMENTS].cpu().double()
                 total[: len(first)] += first.clamp(-1e6, 1e6)  # A mask may hold infinities.
     return total
+
+
+class MixedSamplesError(MismatchError):
+    """The workers would evaluate shares of copies that differ, and so repeat some samples and omit others."""

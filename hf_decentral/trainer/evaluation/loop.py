@@ -18,17 +18,13 @@ from accelerate.data_loader import DataLoaderDispatcher
 from accelerate.utils import honor_type
 from torch import Tensor
 
-from hf_decentral.features.balance.heads import STOCK, is_defined_in, is_method_defined_in
-from hf_decentral.features.comparison.stored_data import (
-    MixedSamplesError,
-    check_shares_fit_together,
-    describe_samples,
-)
+from hf_decentral import features
 from hf_decentral.sync.replicas.machines import get_machine
 from hf_decentral.trainer import data
 from hf_decentral.trainer.evaluation.limits import (
     Freedom,
     Limit,
+    MixedSamplesError,
     compare_replicas,
     describe_replica,
     find_evaluation_limit,
@@ -42,6 +38,7 @@ from hf_decentral.trainer.evaluation.rounds import (
     list_leaves,
 )
 from hf_decentral.trainer.interface import PluginTrainer
+from hf_decentral.trainer.upstream import STOCK, is_defined_in, is_method_defined_in
 from hf_decentral.utils.patching import temporarily_set_attributes
 
 
@@ -57,12 +54,10 @@ def run_evaluation_loop(
         return _evaluate_as_ddp(trainer, loop, dataloader)
     if trainer.plugin.processes == 1:
         return loop(dataloader)
-    from hf_decentral.features.same_batch.evaluation import evaluate_as_one_process, find_unsharded_loader
-
-    unsharded = find_unsharded_loader(trainer, dataloader, _has_stock_gather(trainer))
+    unsharded = features.find_unsharded_loader(trainer, dataloader, _has_stock_gather(trainer))
     if unsharded is None:
         return _evaluate_as_ddp(trainer, loop, dataloader)
-    output = evaluate_as_one_process(trainer, loop, unsharded)
+    output = features.evaluate_as_one_process(trainer, loop, unsharded)
     trainer.callback_handler.eval_dataloader = dataloader  # A callback may gather this loader's batches.
     return output
 
@@ -90,9 +85,7 @@ def _evaluate_as_ddp(trainer: PluginTrainer, loop: Callable[[Any], Any], dataloa
             except MixedSamplesError:
                 # An error would lose a model that the script has yet to save, so each worker reads all of
                 # its own copy.
-                from hf_decentral.features.same_batch.evaluation import evaluate_own_copy
-
-                output = evaluate_own_copy(trainer, loop, dataloader)
+                output = features.evaluate_own_copy(trainer, loop, dataloader)
                 if output is None:
                     raise
                 return output
@@ -141,7 +134,7 @@ def _create_rounds(trainer: PluginTrainer, loader: Any) -> SharedRounds | None:
         reports = data.gather_and_compare_eval_data(trainer, loader, report)
     machines, limits, replicas, samples = zip(*reports, strict=True)
     if all(samples):
-        check_shares_fit_together(loader, samples, gather)
+        features.check_shares_fit_together(loader, samples, gather)
 
     hosts = trainer.plugin.handler.config.hosts or machines
     if len(set(hosts)) == 1:
@@ -163,9 +156,9 @@ def _describe_unchecked_samples(trainer: PluginTrainer, loader: object) -> objec
     processes = trainer.plugin.processes
     hosts = trainer.plugin.handler.config.hosts or ()
     spans_machines = len(set(hosts)) > 1 or int(os.environ.get("LOCAL_WORLD_SIZE", processes)) < processes
-    if trainer.is_in_train or not spans_machines:
+    if trainer.is_in_train or not spans_machines or not features.is_installed("comparison"):
         return None
-    return describe_samples(loader)
+    return features.describe_samples(loader)
 
 
 class _ReplayingLoader:

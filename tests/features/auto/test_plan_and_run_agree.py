@@ -15,11 +15,10 @@ from hf_decentral.job.config.sources import resolve_settings
 from hf_decentral.job.planner.codec_costs import guess_transformer_shapes
 from hf_decentral.job.planner.plan_settings import PlanSettings
 from hf_decentral.job.planner.planning import choose_automatic, choose_gossip, plan, recommend_gossip
-from hf_decentral.job.planner.ranking import Choice
 from hf_decentral.plugin.sync_config import build_sync_config
 from hf_decentral.sync.gossip import averaged, decentralize
 from hf_decentral.sync.handlers.base import SyncHandler
-from hf_decentral.sync.handlers.state import Machines, RunState
+from hf_decentral.sync.handlers.state import Choice, Machines, RunState
 from hf_decentral.sync.transport import InMemoryTransport, pinned
 from hf_decentral.sync.transport.link_test import LinkBandwidth
 

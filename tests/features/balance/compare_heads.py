@@ -2,7 +2,7 @@
 
 import pytest
 
-from hf_decentral.features.balance.heads import HEADS
+from hf_decentral.trainer.heads import HEADS
 from tests import processes
 from tests.features.balance.heads import compare_head
 from tests.features.balance.lengths.scripts import check_heads_ignore_padding

@@ -7,10 +7,11 @@ import torch
 import transformers
 from datasets import Dataset
 
-from hf_decentral.features.balance.heads import HEADS, PEFT_METHODS
+from hf_decentral.features.balance.heads import PEFT_METHODS
 from hf_decentral.features.balance.known_loss import TrainerLoss
 from hf_decentral.features.balance.losses import make_label_counter
 from hf_decentral.features.balance.shares import LossReduction
+from hf_decentral.trainer.heads import HEADS
 from hf_decentral.trainer.trainers import DecentralizedTrainerMixin
 from tests import processes
 from tests.features.balance.heads import TWO_STEPS, TYPICAL_HEADS, check_split, compare_head, make_rows

@@ -10,9 +10,9 @@ from torch import nn
 from torch.optim import SGD, Adam, lr_scheduler
 from transformers import TrainingArguments
 
-from hf_decentral.features.comparison.arguments import describe_arguments
 from hf_decentral.features.comparison.hyperparameters import describe_training
 from hf_decentral.features.comparison.machines import MachineComparison
+from hf_decentral.features.comparison.trainer import describe_arguments
 from hf_decentral.sync.handlers.state import RunState
 from hf_decentral.sync.replicas.configs import describe_adapter, describe_fields, list_differences
 

@@ -12,8 +12,7 @@ from transformers import TrainerCallback
 
 from hf_decentral.features.report.auto_lines import describe_choice, name_method
 from hf_decentral.features.report.run_report import FILE_NAME
-from hf_decentral.job.planner.ranking import Choice
-from hf_decentral.sync.handlers.state import Machines, RunState
+from hf_decentral.sync.handlers.state import Choice, Machines, RunState
 from hf_decentral.sync.transport.link_test import LinkBandwidth
 from tests.features.auto.links import measured_link
 from tests.features.report.loops import Loop, ScriptedRun, listen

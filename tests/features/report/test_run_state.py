@@ -1,11 +1,12 @@
 """A run's state holds its machines, link and format, and the report changes nothing in training."""
 
-from unittest.mock import MagicMock, patch
+from unittest.mock import patch
 
 import pytest
 import torch
 
 from hf_decentral.plugin import lifecycle
+from hf_decentral.plugin.report import Report
 from hf_decentral.sync.handlers.state import RunState
 from hf_decentral.sync.transport.link_test import LinkBandwidth
 from hf_decentral.utils.launched import VARIABLE, LaunchInfo
@@ -25,10 +26,9 @@ def train(folder, settings):
 
 def train_with_and_without_report(folder, settings):
     weights, state = train(folder, settings)
-    stub = MagicMock(**{"finish.return_value": {}, "compute_metrics.return_value": {}})
-    with patch.object(lifecycle.RunLifecycle, "report_class", return_value=stub):
+    with patch.object(lifecycle.RunLifecycle, "_choose_report_class", return_value=Report) as choose:
         stubbed_weights, stubbed_state = train(folder, settings)
-    assert stub.start_measuring_steps.called and stub.finish.called
+    assert choose.called
     assert torch.equal(weights, stubbed_weights)
     assert state.chosen_formats == stubbed_state.chosen_formats
     return stubbed_state

@@ -212,6 +212,6 @@ def test_a_remote_vllm_server_is_named_with_its_bytes(monkeypatch, is_remote):
     )
     plugin = SimpleNamespace(processes=1, settings=SimpleNamespace(has_one_worker=lambda processes: True))
     model = build("LlamaForCausalLM", lora=True)
-    trl_patches.patch_after_init(SimpleNamespace(args=args, model=model, plugin=plugin))
+    trl_patches.patch_trl_after_init(SimpleNamespace(args=args, model=model, plugin=plugin))
     size = trl_patches.format_with_unit(4 * build("LlamaForCausalLM").num_parameters(), "B")
     assert [("127.0.0.2" in line, size in line) for line in warnings] == [(True, True)] * is_remote

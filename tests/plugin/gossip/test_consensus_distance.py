@@ -11,7 +11,7 @@ from accelerate import Accelerator
 from transformers import TrainerCallback
 
 from hf_decentral import DecentralizedPlugin
-from hf_decentral.tools.experiments.meter import estimate_consensus_distance
+from hf_decentral.trainer.consensus import estimate_consensus_distance
 from tests.processes import run
 from tests.streamed import record_warnings
 from tests.trainer import runs

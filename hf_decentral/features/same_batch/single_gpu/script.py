@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 
 from hf_decentral.features.same_batch.single_gpu.files import FilePatches
 from hf_decentral.features.same_batch.single_gpu.gpus import choose_gpu
@@ -11,7 +12,7 @@ from hf_decentral.features.same_batch.single_gpu.journal import find_shared_fold
 from hf_decentral.features.same_batch.single_gpu.resuming import ResumedDraws
 from hf_decentral.features.same_batch.single_gpu.role import WorkerRole
 from hf_decentral.features.same_batch.single_gpu.seeds import seed_generators
-from hf_decentral.features.same_batch.single_gpu.services import HubPatches
+from hf_decentral.features.same_batch.single_gpu.services import HubPatches, explain_missing_token
 from hf_decentral.job.config.settings import parse_setting
 from hf_decentral.script_patches.deferred import call_when_imports_settle
 from hf_decentral.script_patches.flags import read_launch_settings
@@ -49,3 +50,15 @@ class SingleGpuPatches:
         self._draws.watch_resumes()
         if self._files:
             self._files.watch_trainers()
+
+
+@contextmanager
+def adapt_single_gpu_script(seed: int, options: Mapping[str, str]) -> Iterator[SingleGpuPatches]:
+    """Yield the patches for the script that runs in this context, and judge its errors."""
+    patches = SingleGpuPatches(seed, options)
+    try:
+        yield patches
+    except Exception as error:
+        if not patches.role.excuse(error):
+            explain_missing_token(error)
+            raise

@@ -10,21 +10,15 @@ import os
 import random
 import sys
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 from hf_decentral.hook.command import parse_python_command
-from hf_decentral.job.config.script_seed import HASH_SEED, choose_script_seed
+from hf_decentral.job.config.script_seed import HASH_SEED
 from hf_decentral.script_patches.deferred import call_after_import
-from hf_decentral.script_patches.flags import read_launch_settings
 from hf_decentral.script_patches.methods import Method, replace_function
 from hf_decentral.utils.launched import RANDOM_SEED_VARIABLE
 from hf_decentral.utils.log import warn_once
-
-
-def find_script_seed(options: Mapping[str, str]) -> int | None:
-    """Return this worker's seed, given the flags before the script's name; None without ``same_batch``."""
-    return choose_script_seed(read_launch_settings(options), os.environ.get(HASH_SEED, ""))
 
 
 def restart_with_hash_seed(seed: int, words: Sequence[str]) -> None:

@@ -41,6 +41,7 @@ class ZeroBackend(NodeBackend):
     """
 
     files_class = ZeroFiles
+    steps_in_backward = True
 
     def __init__(self, accelerator: Accelerator, groups: NodeGroups) -> None:
         super().__init__(accelerator, "DEEPSPEED", groups.mesh[BETWEEN])

@@ -21,7 +21,7 @@ from hf_decentral.features.sharded.deepspeed.weights import (
     find_saved_shard,
     make_layout_error,
 )
-from hf_decentral.job.checkpoint.flat_shards import ENGINE_KEY, FLAT_STATE_KEY, SHARD, State
+from hf_decentral.job.checkpoint.shards import ENGINE_KEY, FLAT_STATE_KEY, SHARD, State
 from hf_decentral.sync.gossip.clipping import shares_estimates
 from hf_decentral.sync.gossip.registry import find_gossip_handle
 from hf_decentral.sync.replicas.parameters import get_params

@@ -2,27 +2,24 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any
 
 import torch.distributed as dist
-from accelerate import Accelerator
 from accelerate.utils import parse_flag_from_env
 from accelerate.utils.deepspeed import DummyOptim
 from torch.optim import Adam, AdamW, Optimizer
 
-from hf_decentral.job.config.settings import Settings
-from hf_decentral.plugin.backend_choice import (
+from hf_decentral.features.sharded.backends import (
     choose_zero_groups,
-    find_deepspeed_plugin,
     find_zero_groups,
     keep_optimizer_under_deepspeed,
 )
-from hf_decentral.script_patches.deferred import call_after_import
-from hf_decentral.script_patches.methods import Method, replace_method
+from hf_decentral.job.config.settings import Settings
+from hf_decentral.plugin.backend_choice import find_deepspeed_plugin
+from hf_decentral.utils.method_wrappers import Method
 from hf_decentral.utils.patching import temporarily_set_attributes
 
 
@@ -38,24 +35,13 @@ class EarlyZeroGroups:
         self._resolve_settings = resolve_settings
         self._has_training_args = has_training_args
         self._has_partitioned = False
-        call_after_import("deepspeed", self._patch_zero_init)
-        replace_method(Accelerator, "__init__", self._init_accelerator)
 
-    def _init_accelerator(
-        self, original: Method, accelerator: Accelerator, *args: Any, **kwargs: Any
-    ) -> None:
+    def choose_for_accelerator(self) -> None:
         """Choose ZeRO's groups at once, since a loop loads its model before the plugin is attached."""
-        original(accelerator, *args, **kwargs)
-        if self._has_training_args():
-            return
-        deepspeed_plugin = find_deepspeed_plugin()
-        if deepspeed_plugin and not self._resolve_settings().chooses_method:
-            choose_zero_groups(deepspeed_plugin, self._resolve_settings())
+        if not (self._has_training_args() or self._resolve_settings().chooses_method):
+            choose_zero_groups(find_deepspeed_plugin(), self._resolve_settings())
 
-    def _patch_zero_init(self) -> None:
-        replace_method(sys.modules["deepspeed"].zero.Init, "__init__", self._choose_groups_and_run_zero_init)
-
-    def _choose_groups_and_run_zero_init(self, original: Method, *args: Any, **kwargs: Any) -> None:
+    def run_zero_init(self, original: Method, *args: Any, **kwargs: Any) -> None:
         """Choose ZeRO's groups if a model loads before any arguments or Accelerator exist, as in Axolotl."""
         is_early = not (self._has_partitioned or self._has_training_args() or find_deepspeed_plugin())
         self._has_partitioned = True
@@ -92,9 +78,9 @@ def keep_accumadam(
 
 def follow_config_optimizer(args: Any, accumadam: str, script_optim: Any) -> None:
     """If a Trainer's DeepSpeed config names an optimizer, ask for AccumAdam only if that is Adam or AdamW."""
-    plugin = getattr(args, "deepspeed_plugin", None)
-    if plugin is not None and "optimizer" in plugin.deepspeed_config:
-        args.optim = accumadam if _has_adam_section(plugin.deepspeed_config) else script_optim
+    config = args.deepspeed_plugin.deepspeed_config
+    if "optimizer" in config:
+        args.optim = accumadam if _has_adam_section(config) else script_optim
 
 
 def _has_adam_section(config: dict[str, Any]) -> bool:

@@ -10,12 +10,12 @@ import torch
 from hf_decentral.features.export.zero_format import ZeroReader, regroup_schedule
 from hf_decentral.job.checkpoint import snapshot
 from hf_decentral.job.checkpoint.disks import Gather
-from hf_decentral.job.checkpoint.flat_shards import ENGINE_KEY
 from hf_decentral.job.checkpoint.folder import (
     UnusableCheckpointError,
     make_run_mismatch_error,
     run_on_all_ranks,
 )
+from hf_decentral.job.checkpoint.shards import ENGINE_KEY
 from hf_decentral.job.checkpoint.snapshot import LOCAL_RANGE
 from hf_decentral.optimizers import DECOUPLED
 from hf_decentral.sync.replicas.parameters import get_full_shape

@@ -12,8 +12,8 @@ from torch import Tensor, nn
 from hf_decentral.errors import CheckpointError
 from hf_decentral.features.sharded.deepspeed.config import make_zero_refusal
 from hf_decentral.features.sharded.deepspeed.partition import Partition, Shard, find_stored_shard
-from hf_decentral.job.checkpoint import flat_shards
-from hf_decentral.job.checkpoint.flat_shards import State
+from hf_decentral.job.checkpoint import shards
+from hf_decentral.job.checkpoint.shards import State
 from hf_decentral.job.checkpoint.snapshot import ModelWeights, gather_tensors
 from hf_decentral.sync.gossip.registry import list_gossip_handles
 from hf_decentral.sync.gossip.slices import WeightSlices
@@ -178,14 +178,14 @@ class MasterSlices(WeightSlices):
 
 def encode_shard(shard: Shard, values: Tensor) -> State:
     """Return a shard's weights or moments encoded for a checkpoint, with its offset in the parameter."""
-    return flat_shards.encode_shard(values, get_full_shape(shard.param), shard.start)
+    return shards.encode_shard(values, get_full_shape(shard.param), shard.start)
 
 
 def find_saved_shard(shard: Shard, saved: Any) -> Tensor | None:
     """Return a shard's values from a full tensor or a saved shard; None if that has other elements."""
     if type(saved) is Tensor and saved.shape == (shard.size,):  # selected already
         return saved
-    return flat_shards.find_range(saved, get_full_shape(shard.param), shard.start, shard.size)
+    return shards.find_range(saved, get_full_shape(shard.param), shard.start, shard.size)
 
 
 def make_layout_error(subject: str) -> CheckpointError:

@@ -23,7 +23,7 @@ from torch._compile import _disable_dynamo
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils._pytree import tree_map_only
 
-from hf_decentral.features.nodes.synchronizer import NodeSynchronizer
+from hf_decentral import features
 from hf_decentral.migrations.tensors import add_ddp_prefix
 from hf_decentral.sync.allreduce.reducer.interface import Run
 from hf_decentral.sync.allreduce.reducer.join import NodeJoin, announce_collectives_to
@@ -73,7 +73,9 @@ def attach_synchronizer(model: DistributedDataParallel, run: Run, join: NodeJoin
     else:
         # DDP's other code needs a reducer. One for a dummy tensor frees the buckets, and never runs.
         _replace_reducer(model, _make_dummy_parameters(model))
-        set_owner(model, NodeSynchronizer(model, run, join) if join else GradientSynchronizer(model, run))
+        set_owner(
+            model, features.NodeSynchronizer(model, run, join) if join else GradientSynchronizer(model, run)
+        )
     if hasattr(model.module, "dim"):  # DDP no longer uses its attribute of that name
         del model.dim
     vars(model)[_FORWARDS] = True

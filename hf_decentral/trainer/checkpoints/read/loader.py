@@ -11,15 +11,15 @@ from typing import Any
 
 from transformers import PreTrainedModel
 
+from hf_decentral import features
 from hf_decentral.errors import CheckpointError, SettingsError
-from hf_decentral.features.auto.checkpoints import keeps_choice
-from hf_decentral.features.rescue import fsdp_shards, unsaved_parameters
 from hf_decentral.job.checkpoint import copies, snapshot
 from hf_decentral.job.checkpoint.clipping import read_headroom
 from hf_decentral.job.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
 from hf_decentral.job.checkpoint.disks import Gather
 from hf_decentral.job.checkpoint.edits import OPTIMIZER_FILES, has_lost_worker_states
 from hf_decentral.job.checkpoint.folder import (
+    UNSAVED_PARAMETERS,
     has_rescued_shards,
     lacks_averaged_weights,
     read_manifest,
@@ -112,9 +112,9 @@ class CheckpointLoader:
                     f"call from its own checkpoint, put {RESUME_VARIABLE}=auto before the command."
                 )
             if checkpoint and plugin.stock_files.needs_export(Path(checkpoint)):
-                from hf_decentral.features.sharded.stock_sharding import export_temporarily
-
-                export = export_temporarily(plugin, Path(checkpoint), output, trainer.args.max_grad_norm)
+                export = features.export_temporarily(
+                    plugin, Path(checkpoint), output, trainer.args.max_grad_norm
+                )
                 checkpoint = stack.enter_context(export)
             if checkpoint:
                 plugin.stock_files.check_checkpoint(Path(checkpoint))
@@ -204,7 +204,7 @@ class CheckpointLoader:
         if lacks_averaged_weights(folder):
             states.load_unaveraged_checkpoint(self._trainer.plugin, folder, self._trainer.model, is_resume)
         elif has_rescued_shards(folder):
-            fsdp_shards.load_shards(self._trainer, folder, "weights")
+            features.load_rescued_shards(self._trainer, folder, "weights")
         elif self._trainer.plugin.stock_files.lacks_library_model(folder):
             model = self._trainer.accelerator.unwrap_model(self._trainer.model, keep_torch_compile=False)
             snapshot.load_weights_strict(model, snapshot.read_weights_for(model, folder))
@@ -257,7 +257,8 @@ class CheckpointLoader:
                     states.load_residuals(plugin, folder)  # also for the format that auto chose
         if self.source in (Source.MODEL_AND_SCHEDULE, Source.STOCK_FILES, Source.WORKER_WEIGHTS):
             restore_horizon(trainer, folder)
-        unsaved_parameters.load(trainer.optimizer, folder)
+        if trainer.optimizer is not None and (folder / UNSAVED_PARAMETERS).is_file():
+            features.load_unsaved_parameters(trainer.optimizer, folder)
 
     def _load_common_optimizer(self, original: Method, folder: Path) -> None:
         """Load one optimizer state on all workers, or on none. Collective."""
@@ -265,7 +266,7 @@ class CheckpointLoader:
         gather = trainer.plugin.handler.gather
         files = trainer.plugin.stock_files
         if self.source is Source.RESCUED_SHARDS:
-            fsdp_shards.load_shards(self._trainer, folder, "optimizer")
+            features.load_rescued_shards(self._trainer, folder, "optimizer")
             return
 
         present = {path.name for path in folder.iterdir()}
@@ -291,9 +292,8 @@ class CheckpointLoader:
         def restore(_: Any, state: dict[str, Any]) -> None:
             if is_stream(state.get(STATE_KEY, {}).get("averaging", "")):
                 manifest = read_manifest(folder)
-                is_kept = has_file_for_each_rank(plugin, manifest) and keeps_choice(
-                    plugin.handler.state, manifest
-                )
+                may_keep = plugin.is_choosing and has_file_for_each_rank(plugin, manifest)
+                is_kept = may_keep and features.keeps_choice(plugin.handler.state, manifest)
                 plugin.restore_auto_topology([state], is_kept)
                 # One replica fits any averaging method, also that of a machine that continues alone.
                 state[STATE_KEY] = {name: state[STATE_KEY][name] for name in ("step", "skipped")}

@@ -16,7 +16,6 @@ from typing import Any
 import torch
 from transformers.trainer import OPTIMIZER_NAME, SCHEDULER_NAME
 
-from hf_decentral.features.balance.heads import is_method_defined_in
 from hf_decentral.job.checkpoint import workers
 from hf_decentral.job.checkpoint.commit import CheckpointWriter
 from hf_decentral.job.checkpoint.edits import FSDP_OPTIMIZER, has_lost_optimizer
@@ -33,7 +32,7 @@ from hf_decentral.sync.gossip.registry import STATE_KEY
 from hf_decentral.trainer.arguments import is_in_optim_args, is_our_optimizer
 from hf_decentral.trainer.checkpoints.write import worker_files
 from hf_decentral.trainer.interface import PluginTrainer
-from hf_decentral.trainer.upstream import is_overridden
+from hf_decentral.trainer.upstream import is_method_defined_in, is_overridden
 from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.method_wrappers import Method
 

@@ -10,10 +10,11 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from transformers.trainer_jit_checkpoint import JITCheckpointCallback
 
+from hf_decentral import features
 from hf_decentral.job.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
 from hf_decentral.job.checkpoint.launcher_files import RescueFolder
 from hf_decentral.job.checkpoint.position import ScriptPosition
@@ -23,15 +24,11 @@ from hf_decentral.trainer.checkpoints.read.train_calls import TrainCall
 from hf_decentral.trainer.checkpoints.write.disk_space import warn_of_unneeded_worker_files
 from hf_decentral.trainer.checkpoints.write.worker_files import has_optimizer_state
 from hf_decentral.trainer.checkpoints.write.writer import SaveReason, TrainerCheckpoints
-from hf_decentral.trainer.consensus import StepTimer
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.lockstep import SyncedCallbackHandler
 from hf_decentral.utils.log import print_status
 from hf_decentral.utils.method_wrappers import Method, TrainerLayer, wraps_method
 from hf_decentral.utils.patching import temporarily_set_attributes
-
-if TYPE_CHECKING:
-    from hf_decentral.features.rescue.rescuer import LastStepRescuer
 
 _FLAGS_THAT_NEED_AVERAGING = ("should_evaluate", "should_save")
 
@@ -64,7 +61,7 @@ class SaveTriggers:
         self._has_warned_of_dispensable_files = False
         self.trial: Any = None
         self.saves = 0
-        self.rescuer: LastStepRescuer | None = None
+        self.rescuer: features.LastStepRescuer | None = None
 
         # The callback of enable_jit_checkpoint is removed, since it saves without asking the other workers.
         jit_callback: Any = trainer.pop_callback(JITCheckpointCallback)
@@ -91,10 +88,7 @@ class SaveTriggers:
             stack.enter_context(temporarily_set_attributes(self, _signals=signals))
             folder = RescueFolder.find() if trial is None else None
             if folder:
-                # Only runs of `hf-decentral launch` have a rescue folder, so the others skip this import.
-                from hf_decentral.features.rescue.rescuer import LastStepRescuer
-
-                rescuer = LastStepRescuer(
+                rescuer = features.LastStepRescuer(
                     trainer, self._checkpoints, folder, call, lambda: self.script_position
                 )
                 stack.enter_context(temporarily_set_attributes(self, rescuer=rescuer))
@@ -213,8 +207,8 @@ class SaveTriggers:
         ):
             trainer.control.should_save = True
             for callback in trainer.callback_handler.callbacks:
-                if isinstance(callback, StepTimer):
-                    callback.on_step_end(args, trainer.state, trainer.control)
+                if hasattr(callback, "on_unscheduled_save"):  # a timer, which leaves the save out
+                    callback.on_unscheduled_save(args, trainer.state, trainer.control)
             if "should_save" not in due:
                 self.prevent_step_from_becoming_best(trainer.state.best_model_checkpoint)
             write = partial(trainer._save_checkpoint, trainer.model_wrapped, self.trial)

@@ -17,7 +17,6 @@ from pathlib import Path
 from typing import Any, NamedTuple, cast
 
 from hf_decentral.errors import CheckpointError
-from hf_decentral.features.balance.heads import is_method_defined_in
 from hf_decentral.job.checkpoint import disks, missing, replicas, workers
 from hf_decentral.job.checkpoint.commit import CheckpointWriter
 from hf_decentral.job.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
@@ -42,7 +41,7 @@ from hf_decentral.trainer.checkpoints.write.training_state import (
     would_stock_trainer_misread_state,
 )
 from hf_decentral.trainer.interface import PluginTrainer
-from hf_decentral.trainer.upstream import is_overridden
+from hf_decentral.trainer.upstream import is_method_defined_in, is_overridden
 from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.method_wrappers import Method, TrainerLayer, wraps_method
 from hf_decentral.utils.patching import temporarily_set_attributes
