@@ -82,7 +82,7 @@ from hf_decentral.sync.codecs.gradients.formats import resolve_look_ahead_settin
 from hf_decentral.sync.codecs.gradients.fused import RESIDUAL_DTYPE
 from hf_decentral.sync.gossip import averaged, decentralize, gossip
 from hf_decentral.sync.gossip.averaging.base import StreamSchedule
-from hf_decentral.sync.gossip.norms import RecentSteps
+from hf_decentral.sync.gossip.clipping import RecentSteps
 from hf_decentral.sync.transport import InMemoryTransport
 
 ONE_MACHINE = ("half_batch", "nesterov")

@@ -2,7 +2,7 @@
 
 from importlib import import_module
 
-from hf_decentral.utils.method_wrappers import DECLARATIONS
+from hf_decentral.utils.patching import DECLARATIONS
 from tests.style.sources import INSIDE, ROOT, TEXTS
 
 

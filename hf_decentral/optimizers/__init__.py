@@ -9,7 +9,6 @@ The main modules::
     algorithms.py     the published algorithms, each as an optimizer with its settings for gossip
 """
 
-import math
 from collections.abc import Mapping
 from typing import Any
 
@@ -36,11 +35,6 @@ PAPERS_RULE = {STEP_SCALE: 1.0, ACCUM_WARMUP: 0}
 """The defaults of these two keys of a param group, with which AccumAdam follows the paper."""
 DECOUPLED = "decoupled_weight_decay"
 """The key of a param group that gives Adam or AccumAdam the weight decay of AdamW."""
-
-
-def get_window(group: Mapping[str, Any], step: float = math.inf) -> int:
-    """Return the length of a param group's window at a 1-based step, which is always 1 for Adam."""
-    return 1 if step <= group.get(ACCUM_WARMUP, 0) else int(group.get("accum", 1))
 
 
 def choose_short_window(workers: int, steps: int) -> int:

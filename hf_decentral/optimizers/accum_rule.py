@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from hf_decentral.optimizers import SHORT, STEP_SCALE, get_window
+from hf_decentral.optimizers import ACCUM_WARMUP, SHORT, STEP_SCALE
 from hf_decentral.sync.replicas.deferred import DeferredAverage
 from hf_decentral.sync.replicas.moment_floor import compute_moment_bound
 from hf_decentral.sync.replicas.parameters import is_dtensor, is_non_overlapping_and_dense, to_local
@@ -26,6 +26,11 @@ get_averaging_key = attrgetter("weight", "adds_sent", "fills_received", "receive
 """Returns what must be equal for two deferred averages to be applied together."""
 
 State = dict[str, Tensor]
+
+
+def get_window(group: Mapping[str, Any], step: float = math.inf) -> int:
+    """Return the length of a param group's window at a 1-based step, which is always 1 for Adam."""
+    return 1 if step <= group.get(ACCUM_WARMUP, 0) else int(group.get("accum", 1))
 
 
 class StepRule(NamedTuple):

@@ -26,7 +26,7 @@ from hf_decentral.sync.replicas.parameters import view_with_worker_axis
 from hf_decentral.sync.transport.link_test import LinkBandwidth
 from hf_decentral.utils.combinations import BETWEEN_GPUS, ELASTIC, NOT_STOCK, make_refusal
 from hf_decentral.utils.launched import get_elastic_flag
-from hf_decentral.utils.method_wrappers import Method
+from hf_decentral.utils.patching import Method
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh

@@ -10,13 +10,31 @@ from accelerate import Accelerator
 from accelerate.utils import DistributedType
 from torch import Tensor, nn
 
-from hf_decentral.sync.gossip.clipping import estimate_norm, use_own_norm
-from hf_decentral.utils.method_wrappers import Method
+from hf_decentral.job.checkpoint.clipping import record_gradient_clipping
+from hf_decentral.plugin.lifecycle import RunLifecycle
+from hf_decentral.sync.gossip.clipping import estimate_norm, shares_estimates, use_own_norm
+from hf_decentral.utils.patching import AcceleratorLayer, Method, wraps_method
 
 if TYPE_CHECKING:
     from hf_decentral.sync.gossip.handle import Gossip
 
 _NO_LIMIT = 1e30  # infinity would turn the gradients into NaN if their norm overflows
+
+
+@wraps_method(AcceleratorLayer.PLUGIN, "clip_grad_norm_")
+def clip_and_record_norm(
+    accelerator: Accelerator,
+    lifecycle: RunLifecycle,
+    original: Method,
+    parameters: Any,
+    max_norm: Any,
+    norm_type: float = 2,
+) -> Any:
+    """Clip, and keep the norm for a later change of the method."""
+    handles = list(filter(shares_estimates, lifecycle.handler.handles))
+    norm = clip_gradients(accelerator, handles, original, parameters, max_norm, norm_type)
+    record_gradient_clipping(accelerator, max_norm, norm)
+    return norm
 
 
 def clip_gradients(

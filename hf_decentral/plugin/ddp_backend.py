@@ -26,11 +26,9 @@ from hf_decentral.job.config.settings import Settings
 from hf_decentral.plugin.backend import NodeBackend
 from hf_decentral.sync.allreduce.reducer.wrapper import wrap_without_reducer
 from hf_decentral.sync.codecs.gradients.formats import AUTO_FORMAT, is_quantized
-from hf_decentral.sync.handlers.all_reduce import AllReduceHandler, may_span_multiple_hosts
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.replicas.initial_weights import replace_ddp_broadcast
-from hf_decentral.utils.method_wrappers import Method
-from hf_decentral.utils.patching import temporarily_set_attributes
+from hf_decentral.utils.patching import Method, temporarily_set_attributes
 
 if TYPE_CHECKING:
     from hf_decentral.sync.transport.nodes import Node
@@ -67,6 +65,7 @@ class DDPBackend(NodeBackend):
         elif not wraps_in_ddp and is_trainable and self.workers > 1 and not self._settings.same_batch:
             wraps_in_ddp = True  # gossip needs no wrapper, but a script for DDP expects one
             wrapping = wrap_without_reducer()
+            ddp_kwargs = None  # whose communication hook would need a reducer
         compiles = accelerator.state.dynamo_plugin.backend != DynamoBackend.NO
         if (wraps_in_ddp and self.workers > 1) or (compiles and not is_compiled_module(model)):
             self._clear_already_prepared_flag(model)
@@ -101,6 +100,8 @@ class DDPBackend(NodeBackend):
 
 def choose_ddp_bucket_cap_mb(handler: SyncHandler, model: nn.Module) -> float | None:
     """Return a default DDP ``bucket_cap_mb`` for this model, or None to keep torch's. Collective."""
+    from hf_decentral.sync.handlers.all_reduce import AllReduceHandler, may_span_multiple_hosts
+
     config = handler.config
     between_hosts = isinstance(handler, AllReduceHandler)
     # Until auto quantizes, it keeps the buckets of the stock job, on which the rounding depends.

@@ -14,7 +14,7 @@ from accelerate.utils import DistributedDataParallelKwargs, DynamoBackend
 from torch import Tensor, nn
 from torch._compile import _disable_dynamo
 from torch.nn.parallel import DistributedDataParallel
-from torch.optim import Optimizer
+from torch.optim import Adam, Optimizer
 
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.optimizers.conversion import convert_state_loaded_into_adam
@@ -43,10 +43,16 @@ from hf_decentral.sync.allreduce.reducer.wrapper import (
 )
 from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
 from hf_decentral.sync.handlers.base import CurrentHandler, SyncHandler
+from hf_decentral.sync.replicas.listeners import add_step_listener
 from hf_decentral.sync.replicas.parameters import get_params
-from hf_decentral.sync.replicas.step_listeners import add_step_listener
-from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install_wrappers, wraps_method
-from hf_decentral.utils.patching import Overlay, temporarily_set_attributes
+from hf_decentral.utils.patching import (
+    AcceleratorLayer,
+    Method,
+    Overlay,
+    install_wrappers,
+    temporarily_set_attributes,
+    wraps_method,
+)
 from hf_decentral.utils.wrappers import unwrap_compiled
 
 _LAYER = AcceleratorLayer.GRADIENT_SYNC
@@ -265,7 +271,8 @@ class DDPSynchronizerPatches:
 
     def before_optimizer_step(self, optimizer: Optimizer) -> None:
         """Start averaging any weights outside the model that a second optimizer is about to update."""
-        convert_state_loaded_into_adam(optimizer)
+        if isinstance(optimizer, Adam):
+            convert_state_loaded_into_adam(optimizer)
         adopted = self._outside_weights.adopt_optimizer_if_in_loss(optimizer)
         if adopted:
             if not self._can_average_weights_outside_model():

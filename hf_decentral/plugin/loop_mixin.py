@@ -9,14 +9,11 @@ from typing import TYPE_CHECKING, Any, Protocol
 from torch.utils.data import DataLoader
 
 from hf_decentral import features
-from hf_decentral.job.checkpoint.clipping import record_gradient_clipping
-from hf_decentral.plugin.clipping import clip_gradients
 from hf_decentral.plugin.membership import Membership
 from hf_decentral.plugin.wrapping import call_with_replaced_method, refuse_patched_checkpoint_methods
-from hf_decentral.sync.gossip.clipping import shares_estimates
 from hf_decentral.sync.gossip.reads.patches import use_local_weights
 from hf_decentral.utils.log import warn_once
-from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, wraps_method
+from hf_decentral.utils.patching import AcceleratorLayer, Method, wraps_method
 
 if TYPE_CHECKING:
     from hf_decentral.features.balance.plugin import Plugin as BalancingPlugin
@@ -115,15 +112,6 @@ class TrainingLoopHelpersMixin:
             warn_once("plugin.shard(loader) was not called, so all machines may read the same samples.")
         steps = self.steps(total, start, same)
         return iterate_step_batches(loader, steps, self.accelerator, self.progress.seeds)
-
-    @wraps_method(AcceleratorLayer.PLUGIN, "clip_grad_norm_")
-    def _clip_and_record_norm(
-        self: Plugin, original: Method, parameters: Any, max_norm: Any, *args: Any, **kwargs: Any
-    ) -> Any:
-        handles = list(filter(shares_estimates, self.handler.handles))
-        norm = clip_gradients(self.accelerator, handles, original, parameters, max_norm, *args, **kwargs)
-        record_gradient_clipping(self.accelerator, max_norm, norm)
-        return norm
 
     @wraps_method(AcceleratorLayer.PLUGIN, "save_state")
     def _save_loop_state(self: Plugin, original: Method, *args: Any, **kwargs: Any) -> Any:

@@ -16,8 +16,8 @@ from torch.optim import Optimizer
 
 from hf_decentral.errors import ParameterError
 from hf_decentral.sync.handlers.base import CurrentHandler, SyncHandler
-from hf_decentral.sync.replicas.backward import add_backward_listener, find_parameters_in_graph
 from hf_decentral.sync.replicas.initial_weights import synchronize_over_transport
+from hf_decentral.sync.replicas.listeners import add_backward_listener, find_parameters_in_graph
 from hf_decentral.sync.replicas.parameters import get_params
 from hf_decentral.sync.replicas.steps import is_nested_step
 from hf_decentral.utils.combinations import SAME_BATCH

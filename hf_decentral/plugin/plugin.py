@@ -15,6 +15,7 @@ import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Unpack, cast
 
@@ -37,7 +38,7 @@ from hf_decentral.optimizers import ACCUMADAM_NAMES, table
 from hf_decentral.plugin import launch
 from hf_decentral.plugin.backend import NodeBackend, make_stock_settings
 from hf_decentral.plugin.backend_choice import choose_backend
-from hf_decentral.plugin.gradient_sync import DDPSynchronizerPatches
+from hf_decentral.plugin.clipping import clip_and_record_norm
 from hf_decentral.plugin.lifecycle import RunLifecycle
 from hf_decentral.plugin.loop_mixin import TrainingLoopHelpersMixin
 from hf_decentral.plugin.membership import count_gossiping_workers
@@ -46,14 +47,13 @@ from hf_decentral.plugin.sync_config import build_sync_config, check_workers_agr
 from hf_decentral.plugin.wrapping import BackwardAndReportPatches, PrepareAndSavePatches
 from hf_decentral.sync.codecs.gradients.formats import AUTO_FORMAT, PLAIN
 from hf_decentral.sync.gossip.registry import STATE_KEY
-from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.handlers.config import SyncConfig
 from hf_decentral.sync.replicas.presence import announce_worker
 from hf_decentral.sync.transport import messages
 from hf_decentral.topology.base import Topology
-from hf_decentral.utils.method_wrappers import install_wrappers
 from hf_decentral.utils.patch_list import check_accelerator_attributes, check_patched_names
+from hf_decentral.utils.patching import install_wrappers
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
@@ -197,9 +197,11 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         return RunLifecycle(self._make_handler(config), settings, accelerator)
 
     def _make_handler(self, config: SyncConfig) -> SyncHandler:
-        """Return the handler of a run that is not fault-tolerant. A gossip handler is imported on demand."""
+        """Return the handler of a run that is not fault-tolerant. Only its engine is imported."""
         strategy = self._strategy
         if not strategy.uses_gossip:
+            from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
+
             return AllReduceHandler(config)
 
         if gossips_between_nodes(self.settings, self._topology_object is not None, config):
@@ -224,8 +226,13 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
 
         if self.settings.has_auto_topology:
             self._install_topology_chooser()
-        self._synchronizers = DDPSynchronizerPatches(accelerator, self._handler, self.settings, self.backend)
-        self._synchronizers.install()
+        if self._handler.may_average_gradients or self.settings.same_batch:
+            from hf_decentral.plugin.gradient_sync import DDPSynchronizerPatches
+
+            self._synchronizers = DDPSynchronizerPatches(
+                accelerator, self._handler, self.settings, self.backend
+            )
+            self._synchronizers.install()
         model_saver.attach(accelerator)
         # Step listeners run in the order in which they are added. Under FSDP, connect() adds one that gives
         # an unprepared optimizer the sharded parameters. It must run before the listener of
@@ -247,9 +254,8 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         if self.backend.stock_sharding:
             install_wrappers(accelerator, self._save_stock_sharded_state, self._load_stock_sharded_state)
         else:
-            install_wrappers(
-                accelerator, self._save_loop_state, self._load_loop_state, self._clip_and_record_norm
-            )
+            install_wrappers(accelerator, self._save_loop_state, self._load_loop_state)
+            install_wrappers(accelerator, partial(clip_and_record_norm, accelerator, self.lifecycle))
         self._preemption = AccelerateLoopSignalHandler(accelerator)
 
         if accelerator.is_main_process and self._handler.replicas_differ:

@@ -15,29 +15,31 @@ from accelerate.optimizer import AcceleratedOptimizer
 from accelerate.utils.operations import ConvertOutputsToFp32
 from torch import nn
 from torch._compile import _disable_dynamo
-from torch.optim import Optimizer
+from torch.optim import Adam, Optimizer
 
 from hf_decentral.errors import CheckpointError, ParameterError
 from hf_decentral.job.checkpoint.request import LoopResumeGuard
 from hf_decentral.job.checkpoint.snapshot import clone_state_dict, get_full_state_dict
+from hf_decentral.optimizers.conversion import convert_state_loaded_into_adam
 from hf_decentral.plugin.backend import NodeBackend
 from hf_decentral.plugin.lifecycle import RunLifecycle
+from hf_decentral.sync.allreduce.reducer.owners import retire_synchronizers
 from hf_decentral.sync.gossip.registry import find_gossip_handle, list_gossip_handles
 from hf_decentral.sync.handlers.base import CurrentHandler
+from hf_decentral.sync.replicas.listeners import add_step_listener
 from hf_decentral.sync.replicas.parameters import count_trained_bytes, find_trained_models
-from hf_decentral.sync.replicas.step_listeners import add_step_listener
 from hf_decentral.sync.replicas.steps import is_nested_step
 from hf_decentral.utils.combinations import GOSSIP, make_refusal
 from hf_decentral.utils.log import warn_once
-from hf_decentral.utils.method_wrappers import (
+from hf_decentral.utils.patching import (
     AcceleratorLayer,
     Method,
     WrappedMethod,
     call_class_method,
     install_wrappers,
+    temporarily_set_attributes,
     wraps_method,
 )
-from hf_decentral.utils.patching import temporarily_set_attributes
 from hf_decentral.utils.wrappers import unwrap_compiled
 
 if TYPE_CHECKING:
@@ -180,6 +182,8 @@ class PrepareAndSavePatches:
             refuse_patched_checkpoint_methods(self._accelerator)
         for handle in list_gossip_handles():  # an earlier training may have swapped its mean into this model
             handle.restore_local_weights()
+        if not self._handler.may_average_gradients:
+            retire_synchronizers(model)  # or an earlier training's wrapper would average its gradients
         self._check_workers_sync_alike()
         self._lifecycle.start(model, self._accelerator.device, self._backend.stock_sharding)
 
@@ -269,6 +273,8 @@ class PrepareAndSavePatches:
 
     def before_optimizer_step(self, optimizer: Optimizer) -> None:
         """Register an optimizer that bypassed ``prepare()``, so that its steps are synchronized as in DDP."""
+        if isinstance(optimizer, Adam):
+            convert_state_loaded_into_adam(optimizer)
         if find_gossip_handle(optimizer) is not None or is_nested_step():
             return
         if optimizer in self._handler.optimizers:

@@ -22,7 +22,6 @@ from hf_decentral import features
 from hf_decentral.job.checkpoint.disks import elect_one_writer_per_disk
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.job.config.sources import default_to_all_reduce, resolve_settings
-from hf_decentral.optimizers.conversion import convert_state_loaded_into_adam
 from hf_decentral.plugin.ddp_backend import choose_ddp_bucket_cap_mb
 from hf_decentral.plugin.global_batch import refuse_same_batch_in_loop
 from hf_decentral.plugin.lifecycle import RunLifecycle
@@ -30,7 +29,6 @@ from hf_decentral.plugin.sync_config import build_sync_config, check_workers_agr
 from hf_decentral.script_patches.flags import DecentralFlagExtractor
 from hf_decentral.script_patches.methods import Method, replace_method
 from hf_decentral.sync.allreduce.reducer.owners import retire_synchronizers
-from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
 from hf_decentral.sync.handlers.state import SCRIPT_HOOK
 from hf_decentral.sync.replicas.ddp import comm_hook
 from hf_decentral.sync.replicas.initial_weights import replace_ddp_broadcast
@@ -107,7 +105,6 @@ class DDPPatches:
         replace_method(DistributedDataParallel, "__init__", self._init_ddp)
         replace_method(DistributedDataParallel, "register_comm_hook", self._register_comm_hook)
         replace_method(Accelerator, "prepare_model", _prepare_accelerate_model)
-        register_optimizer_step_pre_hook(self._register_optimizer)
 
     @property
     def has_wrapped_model(self) -> bool:
@@ -144,6 +141,10 @@ class DDPPatches:
         """Check the settings, and create the gradient handler and lifecycle that all the script's models
         share. Collective.
         """
+        from hf_decentral.sync.handlers.all_reduce import (
+            AllReduceHandler,  # a script that gossips never needs it
+        )
+
         self._flags.export_flags_to_environment()
         run = default_to_all_reduce(resolve_settings({}))
         workers = dist.get_world_size()
@@ -157,6 +158,7 @@ class DDPPatches:
         check_workers_agree(config, run.topology, messages.gather, method=run.method)
         _warn_if_no_shared_filesystem()
         self._settings = run
+        register_optimizer_step_pre_hook(self._register_optimizer)
         return RunLifecycle(AllReduceHandler(config), run)
 
     def _stay_stock_for(self, obstacle: str) -> None:
@@ -184,7 +186,6 @@ class DDPPatches:
 
     @_disable_dynamo
     def _register_optimizer(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
-        convert_state_loaded_into_adam(optimizer)
         if self._run is None:
             return
         handler = self._run.handler

@@ -26,14 +26,14 @@ from hf_decentral.sync.gossip.registry import find_gossip_handle
 from hf_decentral.sync.handlers.skipped_steps import GRACE_SECONDS, skipped_steps
 from hf_decentral.sync.replicas.steps import is_read_for_distributed_checkpoint
 from hf_decentral.utils.log import warn_once
-from hf_decentral.utils.method_wrappers import (
+from hf_decentral.utils.patching import (
     AcceleratorLayer,
     Method,
     call_class_method,
     install_wrappers,
+    temporarily_set_attributes,
     wraps_method,
 )
-from hf_decentral.utils.patching import temporarily_set_attributes
 
 
 class UnmodifiedScriptPlugin(DecentralizedPlugin):

@@ -19,7 +19,7 @@ from accelerate import Accelerator, PartialState
 from accelerate.optimizer import AcceleratedOptimizer
 from torch import nn
 from torch._compile import _disable_dynamo
-from torch.optim import Optimizer
+from torch.optim import Adam, Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from hf_decentral import features
@@ -35,6 +35,7 @@ from hf_decentral.job.config.sources import (
 )
 from hf_decentral.optimizers import ACCUMADAM_NAMES
 from hf_decentral.optimizers.accum_adam import AccumAdam
+from hf_decentral.optimizers.conversion import convert_state_loaded_into_adam
 from hf_decentral.plugin import launch
 from hf_decentral.plugin.backend import make_stock_settings
 from hf_decentral.plugin.backend_choice import find_deepspeed_plugin
@@ -99,7 +100,7 @@ class ScriptPatches:
         self._has_stepped_without_process_group = False
         self._progress_file = ProgressFile()
         self._steps_by_optimizer_id = Counter[int]()
-        register_optimizer_step_pre_hook(self._refuse_same_batch_without_trainer)
+        register_optimizer_step_pre_hook(self._check_optimizer_before_step)
         register_optimizer_step_post_hook(self._count_step_and_warn_if_unsynced)
 
     def report_and_warn_at_script_end(self, must_use_settings: bool = True) -> None:
@@ -280,8 +281,10 @@ class ScriptPatches:
             )
 
     @_disable_dynamo
-    def _refuse_same_batch_without_trainer(self, optimizer: Optimizer, *_: Any) -> None:
-        """Stop a plain PyTorch loop before its first step, whose workers would all compute the same."""
+    def _check_optimizer_before_step(self, optimizer: Optimizer, *_: Any) -> None:
+        """Convert a loaded state, and stop a plain PyTorch loop whose workers would all compute the same."""
+        if isinstance(optimizer, Adam):
+            convert_state_loaded_into_adam(optimizer)
         if self._is_settings_use_checked or self._has_training_args or dist.is_initialized():
             return
         # Only a step on a transformers model is refused, since a script may fit some other small model before

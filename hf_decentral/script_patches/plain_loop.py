@@ -27,8 +27,8 @@ from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
 from hf_decentral.sync.handlers.skipped_steps import GRACE_SECONDS
 from hf_decentral.sync.replicas.handshake import check_same_on_all_workers
 from hf_decentral.utils.log import warn_once
-from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install_wrappers, wraps_method
 from hf_decentral.utils.patch_list import check_accelerator_attributes
+from hf_decentral.utils.patching import AcceleratorLayer, Method, install_wrappers, wraps_method
 from hf_decentral.utils.wrappers import unwrap_compiled
 
 _serial = count()

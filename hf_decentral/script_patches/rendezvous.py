@@ -25,7 +25,7 @@ from hf_decentral.sync.handlers.skipped_steps import skipped_steps
 from hf_decentral.sync.replicas.call_site import identify_call_site
 from hf_decentral.sync.transport.interception import observers
 from hf_decentral.utils.log import warn_once
-from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install_wrappers, wraps_method
+from hf_decentral.utils.patching import AcceleratorLayer, Method, install_wrappers, wraps_method
 
 _detectors: weakref.WeakSet[AllRanksCallDetector] = weakref.WeakSet()
 

@@ -10,7 +10,7 @@ from typing import Any
 from hf_decentral.trainer.checkpoints.write.writer import TrainerCheckpoints
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.lockstep import make_desync_detecting_gather
-from hf_decentral.utils.method_wrappers import Method, TrainerLayer, install_wrappers, wraps_method
+from hf_decentral.utils.patching import Method, TrainerLayer, install_wrappers, wraps_method
 
 _MODEL_SAVE = "save_model()"
 _EVALUATION = "evaluate() or predict()"

@@ -18,8 +18,13 @@ from hf_decentral.trainer.iterable_datasets import (
     find_resume_position,
 )
 from hf_decentral.trainer.iterable_position import restore_and_record_position
-from hf_decentral.utils.method_wrappers import Method, TrainerLayer, install_wrappers, wraps_method
-from hf_decentral.utils.patching import temporarily_set_attributes
+from hf_decentral.utils.patching import (
+    Method,
+    TrainerLayer,
+    install_wrappers,
+    temporarily_set_attributes,
+    wraps_method,
+)
 
 
 class BatchLockstep:
@@ -124,6 +129,8 @@ class BatchLockstep:
         batches, num_items = original(epoch_iterator, num_batches, *args, **kwargs)
         if self._tokens_by_worker:
             trainer._worker_metrics.record_token_shares(self._tokens_by_worker)
-        if trainer.plugin.handler.replicas_differ and isinstance(num_items, torch.Tensor):
+        handler = trainer.plugin.handler
+        has_groups = handler.replicas_differ and trainer.plugin.processes > handler.num_separate_workers
+        if has_groups and isinstance(num_items, torch.Tensor):
             num_items = data.average_token_count_over_worker_ranks(num_items, trainer.plugin)
         return batches, num_items

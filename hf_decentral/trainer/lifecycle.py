@@ -19,7 +19,7 @@ from hf_decentral.trainer.parts import TrainerParts
 from hf_decentral.trainer.residuals import QuantizationResidualCache
 from hf_decentral.utils.launched import declare_checkpoint_folder
 from hf_decentral.utils.log import warn_once
-from hf_decentral.utils.method_wrappers import Method
+from hf_decentral.utils.patching import Method
 
 
 class TrainerLifecycle:

@@ -19,8 +19,13 @@ from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.label_count import call_if_count_is_ignored
 from hf_decentral.trainer.upstream import STOCK, is_defined_in
 from hf_decentral.utils.log import warn_once_per_terminal
-from hf_decentral.utils.method_wrappers import Method, TrainerLayer, install_wrappers, wraps_method
-from hf_decentral.utils.patching import temporarily_set_attributes
+from hf_decentral.utils.patching import (
+    Method,
+    TrainerLayer,
+    install_wrappers,
+    temporarily_set_attributes,
+    wraps_method,
+)
 
 # The weight of a step without labels. If no step has any, the log then shows 0, as the stock job's does.
 _NO_LABELS = 1e-30

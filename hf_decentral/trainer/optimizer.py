@@ -14,7 +14,6 @@ from hf_decentral.job.checkpoint.folder import read_manifest
 from hf_decentral.migrations import has_accumadam_replaced_optimizer
 from hf_decentral.optimizers import PAPERS_RULE, describe_rule, describe_window, table
 from hf_decentral.optimizers.accum_adam import AccumAdam, warn_if_checkpoint_overrides_settings
-from hf_decentral.optimizers.muon_adamw import MuonAdamW
 from hf_decentral.plugin.membership import count_gossiping_workers
 from hf_decentral.plugin.optimizer import convert_to_accumadam
 from hf_decentral.sync.replicas.parameters import (
@@ -121,7 +120,11 @@ def _get_custom_optimizer_name(trainer: PluginTrainer) -> str | None:
     wrapped = list_nested_optimizers(trainer.optimizer)
     if arguments.is_our_optimizer(trainer.args.optim):
         entry = table.get_optimizer_entry(arguments.parse_optimizer_name(trainer.args.optim))
-        expected_class: Any = MuonAdamW if entry.factory_taking_whole_model else entry.make
+        expected_class: Any = entry.make
+        if entry.factory_taking_whole_model:
+            from hf_decentral.optimizers.muon_adamw import MuonAdamW
+
+            expected_class = MuonAdamW
         if any(isinstance(optimizer, expected_class) for optimizer in wrapped):
             return None
     return type(wrapped[-1]).__name__

@@ -1,6 +1,6 @@
 """Give a Trainer the parts that its run needs.
 
-Most of them wrap methods of the Trainer instance. ``TrainerLayer`` in ``utils/method_wrappers.py`` says which
+Most of them wrap methods of the Trainer instance. ``TrainerLayer`` in ``utils/patching.py`` says which
 wrapper surrounds which.
 """
 
@@ -26,7 +26,7 @@ from hf_decentral.trainer.plugin_setup import install_plugin_fallback
 from hf_decentral.trainer.step_end import StepEnd
 from hf_decentral.trainer.stream import StreamedGossipPatches
 from hf_decentral.trainer.upstream import is_trl_trainer
-from hf_decentral.utils.method_wrappers import Method, TrainerLayer, install_wrappers, wraps_method
+from hf_decentral.utils.patching import Method, TrainerLayer, install_wrappers, wraps_method
 
 if TYPE_CHECKING:
     from hf_decentral.features.trl.interface import TrlTrainer

@@ -11,7 +11,7 @@ from hf_decentral.plugin.plugin import _PLUGIN
 from hf_decentral.trainer import arguments
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.utils.combinations import GOSSIP, make_refusal
-from hf_decentral.utils.method_wrappers import Method, TrainerLayer, install_wrappers, wraps_method
+from hf_decentral.utils.patching import Method, TrainerLayer, install_wrappers, wraps_method
 
 
 def attach_plugin(trainer: PluginTrainer) -> None:

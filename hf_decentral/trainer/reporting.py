@@ -12,8 +12,13 @@ from transformers.utils.logging import disable_progress_bar
 
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.utils.launched import read_launch_info
-from hf_decentral.utils.method_wrappers import Method, TrainerLayer, install_wrappers, wraps_method
-from hf_decentral.utils.patching import temporarily_set_attributes
+from hf_decentral.utils.patching import (
+    Method,
+    TrainerLayer,
+    install_wrappers,
+    temporarily_set_attributes,
+    wraps_method,
+)
 
 _PRINTERS = (PrinterCallback, ProgressCallback)
 

@@ -14,8 +14,13 @@ from transformers.trainer_utils import default_hp_space_optuna
 
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.upstream import StockTrainer
-from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install_wrappers, wraps_method
-from hf_decentral.utils.patching import temporarily_set_attributes
+from hf_decentral.utils.patching import (
+    AcceleratorLayer,
+    Method,
+    install_wrappers,
+    temporarily_set_attributes,
+    wraps_method,
+)
 
 
 def run_search(trainer: PluginTrainer, search: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:

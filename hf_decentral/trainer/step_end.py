@@ -19,19 +19,20 @@ from hf_decentral.trainer.checkpoints.write.triggers import SaveTriggers
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.lockstep import sync_control_flags_after
 from hf_decentral.trainer.upstream import STOCK, is_defined_in, is_overridden
-from hf_decentral.utils.method_wrappers import (
-    Method,
-    TrainerLayer,
-    WrappedMethod,
-    install_wrappers,
-    wraps_method,
-)
 from hf_decentral.utils.patch_list import (
     TRAINER_ATTRIBUTES,
     TRAINING_LOOP_ATTRIBUTES,
     check_trainer_attributes,
 )
-from hf_decentral.utils.patching import Overlay, temporarily_set_attributes
+from hf_decentral.utils.patching import (
+    Method,
+    Overlay,
+    TrainerLayer,
+    WrappedMethod,
+    install_wrappers,
+    temporarily_set_attributes,
+    wraps_method,
+)
 from hf_decentral.utils.progress_file import ProgressFile
 
 
@@ -43,6 +44,7 @@ class StepEnd:
         self._trainer = trainer
         self._save_triggers = save_triggers
         self._progress_file = ProgressFile()
+        self._has_checked_attributes = False
 
     def install(self) -> None:
         """Wrap ``_maybe_log_save_evaluate``."""
@@ -53,10 +55,13 @@ class StepEnd:
     @wraps_method(TrainerLayer.CHECKPOINTS, "_maybe_log_save_evaluate")
     def _end_step(self, original: Method, *args: Any, **kwargs: Any) -> None:
         """Log, evaluate and save as due; then save and exit if a signal has arrived."""
-        check_trainer_attributes(self._trainer, TRAINING_LOOP_ATTRIBUTES)
+        if not self._has_checked_attributes:  # which the Trainer sets only in its loop
+            check_trainer_attributes(self._trainer, TRAINING_LOOP_ATTRIBUTES)
+            self._has_checked_attributes = True
         self._save_triggers.update_position_and_check_signal()
         self._log_save_evaluate(original, *args, **kwargs)
-        self._write_progress_file()
+        if self._progress_file.path:
+            self._write_progress_file()
         self._save_triggers.exit_if_signalled()
 
     def _write_progress_file(self) -> None:

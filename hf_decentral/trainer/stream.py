@@ -11,7 +11,7 @@ from contextlib import ExitStack
 from typing import Any
 
 from hf_decentral.trainer.interface import PluginTrainer
-from hf_decentral.utils.method_wrappers import Method, TrainerLayer, install_wrappers, wraps_method
+from hf_decentral.utils.patching import Method, TrainerLayer, install_wrappers, wraps_method
 
 
 class StreamedGossipPatches:

@@ -14,8 +14,7 @@ from typing import Any, NamedTuple
 
 from hf_decentral.errors import LaunchError
 from hf_decentral.utils.log import warn_once
-from hf_decentral.utils.method_wrappers import DECLARATIONS, TrainerLayer
-from hf_decentral.utils.patching import temporarily_set_attributes
+from hf_decentral.utils.patching import DECLARATIONS, TrainerLayer, temporarily_set_attributes
 
 
 class Patch(NamedTuple):
@@ -50,7 +49,7 @@ _GLOBAL_HOOKS = "the library has global hooks for these, which torch.compile doe
 _TUNNEL = "torch connects through forwarded ports"
 
 # A key is the patched module, or module:Class. Wrappers of a Trainer or Accelerator are declared where they
-# are defined (utils/method_wrappers.py), and list_patches() adds them.
+# are defined (utils/patching.py), and list_patches() adds them.
 PATCHES = {
     "torch.distributed": [
         # And every other collective that ProcessGroup has.
@@ -109,9 +108,9 @@ PATCHES = {
         # These on the model that stands in.
         Patch("features.sharded.fsdp", "state_dict no_sync clip_grad_norm_", _FSDP1),
     ],
-    "torch.amp:GradScaler": [Patch("sync.replicas.step_listeners", "_unscale_grads_", _ANY_GRADIENT)],
+    "torch.amp:GradScaler": [Patch("sync.replicas.listeners", "_unscale_grads_", _ANY_GRADIENT)],
     "torch.autograd": [
-        Patch("sync.replicas.backward", "backward", "torch has a hook for the outermost pass")
+        Patch("sync.replicas.listeners", "backward", "torch has a hook for the outermost pass")
     ],
     "torch.nn:Module": [
         Patch("sync.gossip.reads.patches", "__call__ state_dict __getstate__ train", _GLOBAL_HOOKS),

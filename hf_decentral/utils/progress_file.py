@@ -24,13 +24,13 @@ class ProgressFile:
 
     def __init__(self) -> None:
         outputs = os.environ.get(OUTPUTS_VARIABLE) if os.environ.get("LOCAL_RANK") == "0" else None
-        self._path = Path(outputs).with_name("progress.json") if outputs else None
+        self.path = Path(outputs).with_name("progress.json") if outputs else None
         # The steps and times of the recent writes give the estimate of the time left.
         self._recent_writes: deque[tuple[int, float]] = deque(maxlen=_WRITES_PER_ESTIMATE)
         self._unwritten_progress: tuple[int, int | None, float | None, float] | None = None
         self._is_write_scheduled = False
         self._lock = threading.Lock()
-        if self._path:
+        if self.path:
             atexit.register(self._flush)
 
     def write(self, step: int, total_steps: int | None = None, loss: float | None = None) -> None:
@@ -39,7 +39,7 @@ class ProgressFile:
         self._unwritten_progress = step, total_steps, loss, time.monotonic()
         if step == total_steps:
             self._flush()
-        elif self._path and not self._is_write_scheduled:
+        elif self.path and not self._is_write_scheduled:
             self._is_write_scheduled = True
             timer = threading.Timer(_SECONDS_BETWEEN_WRITES if self._recent_writes else 0, self._flush)
             timer.daemon = True
@@ -50,7 +50,7 @@ class ProgressFile:
             latest = self._unwritten_progress
             self._unwritten_progress = None
             self._is_write_scheduled = False
-            if not (self._path and latest):
+            if not (self.path and latest):
                 return
             step, total_steps, loss, now = latest
             writes = self._recent_writes
@@ -63,5 +63,5 @@ class ProgressFile:
                 seconds_left = (now - first_time) / (step - first_step) * (total_steps - step)
             progress = {"step": step, "total_steps": total_steps, "loss": loss, "seconds_left": seconds_left}
             # A full disk must not end the run here.
-            with suppress(OSError), write_atomically(self._path) as temporary:
+            with suppress(OSError), write_atomically(self.path) as temporary:
                 temporary.write_text(json.dumps(progress))

@@ -15,7 +15,7 @@ from hf_decentral.job.checkpoint.position import read_position
 from hf_decentral.job.checkpoint.shards import read_state
 from hf_decentral.job.checkpoint.user_files import list_received_files
 from hf_decentral.migrations.tensors import restore_shared_model
-from hf_decentral.sync.gossip.norms import RecentSteps
+from hf_decentral.sync.gossip.clipping import RecentSteps
 from tests.compat.floor import end_streams_as, use_floor_of
 from tests.fixtures import write_packed
 from tests.fixtures.write_moved_stream import train_on_stream

@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 
 from hf_decentral.sync.replicas.module_hooks import CopySafeModuleHook
-from hf_decentral.utils.method_wrappers import WrappedMethod
+from hf_decentral.utils.patching import WrappedMethod
 from tests.manual import read_page, read_table
 from tests.processes import run
 from tests.trainer import runs

@@ -21,7 +21,7 @@ from hf_decentral import (
 )
 from hf_decentral.migrations import upgrade_gossip_state
 from hf_decentral.plugin import clipping
-from hf_decentral.sync.gossip.norms import RecentSteps
+from hf_decentral.sync.gossip.clipping import RecentSteps
 from tests.features.sharded.backends import jobs
 from tests.features.sharded.deepspeed import runs as node_runs
 from tests.processes import run

@@ -16,7 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 from transformers import PrinterCallback, Trainer, TrainerCallback, TrainingArguments
 
 from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments
-from hf_decentral.sync.gossip.norms import RecentSteps
+from hf_decentral.sync.gossip.clipping import RecentSteps
 from hf_decentral.sync.replicas.parameters import is_dtensor
 from tests.features.sharded.deepspeed import runs as zero
 from tests.features.sharded.fsdp import jobs

@@ -26,7 +26,7 @@ from hf_decentral.tools.bench import harmless
 from hf_decentral.tools.bench.compare_methods import parse_method
 from hf_decentral.tools.bench.compare_worker import StepRecorder
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
-from hf_decentral.utils.method_wrappers import (
+from hf_decentral.utils.patching import (
     AcceleratorLayer,
     TrainerLayer,
     WrappedMethod,
@@ -135,7 +135,7 @@ def test_only_the_installer_assigns_methods():
         if target.endswith(("trainer", "accelerator")) or (target == "self" and "/trainers.py" in place)
         if name in methods or (name.startswith("<") and name not in data)
     ]
-    assert not found, "\n".join(["declare these with utils/method_wrappers.py:", *found])
+    assert not found, "\n".join(["declare these with utils/patching.py:", *found])
 
 
 @contextmanager

@@ -47,7 +47,7 @@ from hf_decentral.sync.replicas.machines import get_machine
 from hf_decentral.sync.replicas.parameters import get_trainable_shards
 from hf_decentral.sync.transport.collectives import WorkerPosition
 from hf_decentral.sync.transport.link_test import LinkBandwidth
-from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install_wrappers, wraps_method
+from hf_decentral.utils.patching import AcceleratorLayer, Method, install_wrappers, wraps_method
 from hf_decentral.utils.wrappers import unwrap_compiled
 
 if TYPE_CHECKING:

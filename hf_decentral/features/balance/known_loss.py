@@ -17,8 +17,7 @@ from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.upstream import is_method_defined_in
 from hf_decentral.utils.combinations import BALANCE, FALLS_BACK
 from hf_decentral.utils.files import get_docs_page_path
-from hf_decentral.utils.method_wrappers import WrappedMethod
-from hf_decentral.utils.patching import temporarily_set_attributes
+from hf_decentral.utils.patching import WrappedMethod, temporarily_set_attributes
 
 
 class TrainerLoss:

@@ -13,7 +13,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from hf_decentral.errors import ParameterError
-from hf_decentral.sync.replicas.backward import find_parameters_in_graph
+from hf_decentral.sync.replicas.listeners import find_parameters_in_graph
 from hf_decentral.sync.replicas.parameters import find_fsdp_modules
 
 

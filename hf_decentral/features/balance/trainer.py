@@ -39,8 +39,12 @@ from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.own_code import find_custom_callback
 from hf_decentral.utils.combinations import ELASTIC, SAME_BATCH
 from hf_decentral.utils.log import warn_once_per_terminal
-from hf_decentral.utils.method_wrappers import TrainerLayer, install_wrappers, wraps_method
-from hf_decentral.utils.patching import temporarily_set_attributes
+from hf_decentral.utils.patching import (
+    TrainerLayer,
+    install_wrappers,
+    temporarily_set_attributes,
+    wraps_method,
+)
 
 _Samples = tuple[Sequence[object], Tensor | int | None]
 

@@ -28,8 +28,8 @@ from hf_decentral.features.elastic.state import PersistentBuffers
 from hf_decentral.sync.allreduce.mean import decode_choice, encode_choice
 from hf_decentral.sync.handlers.base import CheckpointSupport
 from hf_decentral.sync.replicas import replicas
-from hf_decentral.sync.replicas.backward import call_after_gradients_are_averaged
 from hf_decentral.sync.replicas.ddp import average_bucket, comm_hook
+from hf_decentral.sync.replicas.listeners import call_after_gradients_are_averaged
 from hf_decentral.utils.launched import get_elastic_flag
 from hf_decentral.utils.log import print_notice_once
 

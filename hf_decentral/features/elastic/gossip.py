@@ -19,8 +19,7 @@ from hf_decentral.features.elastic.names import describe_host
 from hf_decentral.features.elastic.state import PersistentBuffers
 from hf_decentral.rounds import Round
 from hf_decentral.sync.codecs.gradients.tiles import choose_chunk_size
-from hf_decentral.sync.gossip.clipping import start_sharing_norms
-from hf_decentral.sync.gossip.norms import RecentSteps
+from hf_decentral.sync.gossip.clipping import RecentSteps, start_sharing_norms
 from hf_decentral.sync.transport.link.staging import allocate_on_host
 
 logger = logging.getLogger(__name__)

@@ -28,10 +28,8 @@ from hf_decentral.job.checkpoint.preemption import Preempted
 from hf_decentral.sync.codecs.gradients.formats import is_quantized
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.handlers.config import SyncConfig
-from hf_decentral.sync.handlers.parts.traffic import Traffic
-from hf_decentral.sync.handlers.tally import HostFaultCounts, TrafficCounters
-from hf_decentral.sync.replicas.local_tensors import is_worker_local
-from hf_decentral.sync.replicas.parameters import get_params
+from hf_decentral.sync.handlers.tally import HostFaultCounts, Traffic, TrafficCounters
+from hf_decentral.sync.replicas.parameters import get_params, is_worker_local
 from hf_decentral.sync.transport.processes import compute_ring_traffic_factor
 from hf_decentral.utils.combinations import make_loop_not_fault_tolerant_error
 from hf_decentral.utils.launched import get_elastic_flag

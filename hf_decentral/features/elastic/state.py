@@ -18,8 +18,7 @@ from torch.utils.hooks import RemovableHandle
 from hf_decentral.errors import CheckpointError, DecentralizedError, MismatchError, ParameterError
 from hf_decentral.features.elastic.configs import compute_json_hash, describe_model_configs
 from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
-from hf_decentral.sync.replicas.local_tensors import is_worker_local
-from hf_decentral.sync.replicas.parameters import get_params
+from hf_decentral.sync.replicas.parameters import get_params, is_worker_local
 from hf_decentral.sync.replicas.scales import include_quantization_scales
 from hf_decentral.sync.transport import messages
 

@@ -35,8 +35,13 @@ from hf_decentral.trainer.checkpoints.write.writer import SaveReason
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.utils.combinations import ELASTIC, REFUSED, SAME_BATCH
 from hf_decentral.utils.launched import declare_checkpoint_folder
-from hf_decentral.utils.method_wrappers import Method, TrainerLayer, install_wrappers, wraps_method
-from hf_decentral.utils.patching import temporarily_set_attributes
+from hf_decentral.utils.patching import (
+    Method,
+    TrainerLayer,
+    install_wrappers,
+    temporarily_set_attributes,
+    wraps_method,
+)
 
 logger = logging.getLogger(__name__)
 _SAME_ARGUMENTS = (

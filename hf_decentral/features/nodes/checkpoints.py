@@ -18,8 +18,7 @@ from hf_decentral.job.checkpoint import mean_state
 from hf_decentral.job.checkpoint.folder import FIRST_RANK, WORKER
 from hf_decentral.job.checkpoint.shards import MOMENTS_ARE_LOST, clone_step_counts, read_state
 from hf_decentral.job.checkpoint.snapshot import State, get_models
-from hf_decentral.sync.replicas.local_tensors import is_worker_local
-from hf_decentral.sync.replicas.parameters import get_params
+from hf_decentral.sync.replicas.parameters import get_params, is_worker_local
 from hf_decentral.sync.transport.nodes import Node
 from hf_decentral.sync.transport.processes import get_comm_device
 

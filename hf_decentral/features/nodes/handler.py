@@ -38,6 +38,8 @@ class NodeGossipHandler(GossipHandler):
         is_required: whether the user has asked for it. Otherwise the GPUs of a single node gossip.
     """
 
+    may_average_gradients = True
+
     def __init__(self, config: SyncConfig, options: Callable[[], dict[str, Any]], is_required: bool) -> None:
         super().__init__(config, options)
         self._is_required = is_required

@@ -27,8 +27,8 @@ from hf_decentral.errors import CheckpointError
 from hf_decentral.features.nodes.peer_memory import PeerMemory
 from hf_decentral.features.nodes.rows import RowDivision, SlicedParameter
 from hf_decentral.sync.replicas.deferred import is_averaging_optimizer
+from hf_decentral.sync.replicas.listeners import add_step_listener
 from hf_decentral.sync.replicas.parameters import get_params, get_trainable_params
-from hf_decentral.sync.replicas.step_listeners import add_step_listener
 from hf_decentral.sync.transport.nodes import Node
 from hf_decentral.sync.transport.pinned import MEMORY_MARGIN, read_spare_gpu_bytes
 from hf_decentral.utils.log import print_notice_once

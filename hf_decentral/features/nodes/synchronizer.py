@@ -21,7 +21,7 @@ from hf_decentral.sync.allreduce.reducer.arrivals import Arrivals
 from hf_decentral.sync.allreduce.reducer.interface import Run
 from hf_decentral.sync.allreduce.reducer.join import CLIPPING, STEP, STEP_IN_BACKWARD, NodeJoin
 from hf_decentral.sync.allreduce.reducer.synchronizer import GradientSynchronizer, PassKind
-from hf_decentral.sync.replicas.backward import run_callbacks_at_end
+from hf_decentral.sync.replicas.listeners import run_callbacks_at_end
 from hf_decentral.sync.replicas.parameters import get_params
 from hf_decentral.utils.patching import temporarily_set_attributes
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
 
-from hf_decentral.features.report.format_bits import FormatBits
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.job.config.strategy import replace_auto_topology
 from hf_decentral.job.planner import step_ratios
@@ -16,6 +16,9 @@ from hf_decentral.sync.gossip import averaging as methods
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.replicas.parameters import get_full_shape, get_trainable_params, get_trainable_shards
 from hf_decentral.utils.log import PREFIX
+
+if TYPE_CHECKING:
+    from hf_decentral.features.report.format_bits import FormatBits
 
 MAX_SILENT_RATIO = 1.15
 _USUAL_TOPOLOGY = "aer"

@@ -56,8 +56,7 @@ from hf_decentral.trainer.checkpoints.write.writer import TrainerCheckpoints
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.upstream import STOCK, is_method_defined_in, is_overridden
 from hf_decentral.utils.combinations import FALLS_BACK, SAVE_ON_LOSS
-from hf_decentral.utils.method_wrappers import Method
-from hf_decentral.utils.patching import temporarily_set_attributes
+from hf_decentral.utils.patching import Method, temporarily_set_attributes
 
 PARTIAL_PREFIX = "partial-"
 _POLL_SECONDS = 0.25

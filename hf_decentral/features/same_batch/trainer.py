@@ -37,8 +37,13 @@ from hf_decentral.sync.allreduce.reducer.wrapper import name_feature_of_torch_re
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.utils.combinations import ELASTIC, SAME_BATCH, make_refusal
 from hf_decentral.utils.log import PREFIX, print_status, warn_once_per_terminal
-from hf_decentral.utils.method_wrappers import TrainerLayer, install_wrappers, wraps_method
-from hf_decentral.utils.patching import Overlay, temporarily_set_attributes
+from hf_decentral.utils.patching import (
+    Overlay,
+    TrainerLayer,
+    install_wrappers,
+    temporarily_set_attributes,
+    wraps_method,
+)
 
 
 class SameBatchPatches(BalancedTrainerPatches):

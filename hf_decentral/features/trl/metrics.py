@@ -29,8 +29,14 @@ from hf_decentral.sync.transport.interception import watch_collectives
 from hf_decentral.trainer.upstream import is_defined_in, is_method_defined_in
 from hf_decentral.utils.files import get_docs_page_path
 from hf_decentral.utils.log import logger
-from hf_decentral.utils.method_wrappers import Method, TrainerLayer, add_wrapper, wraps_method
-from hf_decentral.utils.patching import Overlay, temporarily_set_attributes
+from hf_decentral.utils.patching import (
+    Method,
+    Overlay,
+    TrainerLayer,
+    add_wrapper,
+    temporarily_set_attributes,
+    wraps_method,
+)
 
 _Values = dict[str, tuple[float, float]]  # each metric's value and weight
 _Round = tuple[int, str, int, int]  # the step, "train" or "eval", the round, and the call within its pass

@@ -20,8 +20,14 @@ from hf_decentral.job.checkpoint.disks import elect_one_writer_per_disk
 from hf_decentral.trainer.upstream import is_method_defined_in
 from hf_decentral.utils import network
 from hf_decentral.utils.log import format_with_unit, warn_once
-from hf_decentral.utils.method_wrappers import Method, TrainerLayer, install_wrappers, wraps_method
-from hf_decentral.utils.patching import Overlay, temporarily_set_attributes
+from hf_decentral.utils.patching import (
+    Method,
+    Overlay,
+    TrainerLayer,
+    install_wrappers,
+    temporarily_set_attributes,
+    wraps_method,
+)
 
 _PRECOMPUTE = "_precompute_ref_logps"
 _SCORE = "_generate_and_score_completions"

@@ -16,8 +16,7 @@ from accelerate import Accelerator
 from torch import nn
 
 from hf_decentral.plugin.plugin import _PLUGIN
-from hf_decentral.utils.method_wrappers import Method
-from hf_decentral.utils.patching import temporarily_set_attributes
+from hf_decentral.utils.patching import Method, temporarily_set_attributes
 
 
 def shard_reference_by_layer(trainer_class: type) -> None:

@@ -30,8 +30,13 @@ from hf_decentral.job.checkpoint.model_files import ModelSave
 from hf_decentral.sync.replicas.machines import get_machine
 from hf_decentral.sync.replicas.parameters import is_dtensor
 from hf_decentral.utils.launched import declare_output_folder
-from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install_wrappers, wraps_method
-from hf_decentral.utils.patching import temporarily_set_attributes
+from hf_decentral.utils.patching import (
+    AcceleratorLayer,
+    Method,
+    install_wrappers,
+    temporarily_set_attributes,
+    wraps_method,
+)
 
 logger = logging.getLogger(__name__)
 SHARDING = (DistributedType.FSDP, DistributedType.DEEPSPEED, DistributedType.MEGATRON_LM)

@@ -32,7 +32,7 @@ from hf_decentral.sync.transport import messages
 from hf_decentral.sync.transport.lost import summarize_distributed_error
 from hf_decentral.utils.launched import SAVED_VARIABLE, get_shutdown_timeout, is_under_our_launcher
 from hf_decentral.utils.log import join_lines, print_status
-from hf_decentral.utils.method_wrappers import AcceleratorLayer, install_wrappers, wraps_method
+from hf_decentral.utils.patching import AcceleratorLayer, install_wrappers, wraps_method
 
 _POLL_SECONDS = 0.25
 # The ranks' threads answer even during a long step. The wait stays below torchrun's 30 s until it kills.

@@ -37,8 +37,7 @@ from hf_decentral.job.checkpoint.shards import find_start, read_state
 from hf_decentral.job.checkpoint.snapshot import ModelWeights, State, get_models
 from hf_decentral.sync.gossip import stopping
 from hf_decentral.sync.handlers.base import SyncHandler
-from hf_decentral.sync.replicas.local_tensors import is_worker_local
-from hf_decentral.sync.replicas.parameters import is_dtensor
+from hf_decentral.sync.replicas.parameters import is_dtensor, is_worker_local
 from hf_decentral.sync.transport.link import rings
 from hf_decentral.sync.transport.processes import get_comm_device
 

@@ -19,7 +19,7 @@ from hf_decentral.errors import CheckpointError
 from hf_decentral.job.checkpoint.folder import has_manifest
 from hf_decentral.job.checkpoint.launcher_files import RESUME_VARIABLE
 from hf_decentral.job.checkpoint.skipped import SKIPPED_FOLDER
-from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install_wrappers, wraps_method
+from hf_decentral.utils.patching import AcceleratorLayer, Method, install_wrappers, wraps_method
 
 if TYPE_CHECKING:
     from accelerate import Accelerator

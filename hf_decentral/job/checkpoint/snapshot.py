@@ -19,8 +19,13 @@ from torch.optim import Optimizer
 
 from hf_decentral.job.checkpoint.shards import place_shards
 from hf_decentral.sync.gossip.registry import STATE_KEY
-from hf_decentral.sync.replicas.local_tensors import is_worker_local
-from hf_decentral.sync.replicas.parameters import get_full_shape, get_script_optimizer, is_dtensor, to_local
+from hf_decentral.sync.replicas.parameters import (
+    get_full_shape,
+    get_script_optimizer,
+    is_dtensor,
+    is_worker_local,
+    to_local,
+)
 from hf_decentral.utils.shard_reads import keep_state_dict_sharded, read_local_state
 
 if TYPE_CHECKING:

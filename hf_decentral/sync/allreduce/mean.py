@@ -38,7 +38,7 @@ from hf_decentral.sync.allreduce.solver_handles import create_solver_handles
 from hf_decentral.sync.codecs.gradients import formats
 from hf_decentral.sync.codecs.gradients.adapters import find_adapter_rank
 from hf_decentral.sync.codecs.gradients.tiles import GradientChunk, Shapes, TileFormat
-from hf_decentral.sync.replicas.step_listeners import add_step_listener
+from hf_decentral.sync.replicas.listeners import add_step_listener
 from hf_decentral.sync.transport.collectives import (
     CollectiveKind,
     CollectivePipeline,

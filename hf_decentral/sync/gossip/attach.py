@@ -19,15 +19,14 @@ from hf_decentral.sync.gossip.hooks import GossipHooks
 from hf_decentral.sync.gossip.plan import GossipPlan, Order, assign_averaging_rules, make_gossip_plan
 from hf_decentral.sync.gossip.registry import HANDLE, find_gossip_handle, list_gossip_handles
 from hf_decentral.sync.gossip.slices import find_attached_weight_slices
-from hf_decentral.sync.gossip.stream.machines import MachineGroups
 from hf_decentral.sync.replicas.checks import check_parameters, check_sharded_model
 from hf_decentral.sync.replicas.handshake import SettingRows, build_and_check_ranks_agree
 from hf_decentral.sync.replicas.initial_weights import get_named_tensors, synchronize_over_transport
-from hf_decentral.sync.replicas.local_tensors import is_worker_local
 from hf_decentral.sync.replicas.parameters import (
     find_fsdp_modules,
     get_params,
     get_trainable_params,
+    is_worker_local,
     reshard_fsdp_modules,
 )
 from hf_decentral.sync.transport import (
@@ -221,7 +220,11 @@ def _check_optimizer_and_timeout(optimizer: object, comm_timeout: float) -> None
 
 
 def _create_process_groups(transport: Transport, plan: GossipPlan, optimizer: Optimizer) -> None:
-    topology = MachineGroups(transport.workers, plan.hosts).topology if plan.method.stream else plan.topology
+    topology = plan.topology
+    if plan.method.stream:
+        from hf_decentral.sync.gossip.stream.machines import MachineGroups
+
+        topology = MachineGroups(transport.workers, plan.hosts).topology
     if isinstance(transport, ProcessTransport):
         create_and_track_process_groups(partial(transport.prepare, topology), transport)
         on_gpu = [p for p in get_params(optimizer) if p.is_cuda]

@@ -15,11 +15,11 @@ from torch.utils._pytree import tree_map_only
 
 from hf_decentral.sync.gossip.registry import list_gossip_handles
 from hf_decentral.sync.replicas import partitioned
-from hf_decentral.sync.replicas.local_tensors import is_worker_local
 from hf_decentral.sync.replicas.moment_floor import raise_second_moment
 from hf_decentral.sync.replicas.parameters import (
     find_fsdp_modules,
     is_sharded,
+    is_worker_local,
     mark_as_sharded,
     reshard_fsdp_modules,
     to_local,

@@ -34,8 +34,7 @@ from hf_decentral.errors import MismatchError, ParameterError
 from hf_decentral.rounds import Order
 from hf_decentral.sync.gossip.step import GossipStep
 from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
-from hf_decentral.sync.replicas.local_tensors import is_worker_local
-from hf_decentral.sync.replicas.parameters import get_params, get_trainable_params, to_local
+from hf_decentral.sync.replicas.parameters import get_params, get_trainable_params, is_worker_local, to_local
 from hf_decentral.sync.transport import interception
 from hf_decentral.sync.transport.processes import ProcessTransport, gather_from_all_processes
 

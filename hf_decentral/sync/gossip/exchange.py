@@ -25,12 +25,14 @@ class WeightExchange(ABC):
     A method without a body is an event that an exchange may ignore.
 
     Attributes:
+        is_streamed: whether this is a ``Stream``.
         writes_before_update: whether :meth:`prepare_params_for_update` usually changes the weights.
         writes_after_update: whether a step may change them in another way than by that and the optimizer.
         unchanged: slices that the last :meth:`start_sending_updated_params` is known to have left unchanged.
         waiting_since: when the current interruptible wait began, or None. Other threads read it.
     """
 
+    is_streamed = False
     writes_before_update = False
     writes_after_update = True
     unchanged: frozenset[Tensor] = frozenset()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, cast
 
 import torch
 from torch import Tensor, nn
@@ -17,12 +17,10 @@ from hf_decentral.sync.gossip import consensus, registry, stopping
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.gossip.averaging.base import GossipPlan
 from hf_decentral.sync.gossip.bucket_exchange import BucketExchange
-from hf_decentral.sync.gossip.clipping import start_sharing_norms, stop_sharing_norms
+from hf_decentral.sync.gossip.clipping import RecentSteps, start_sharing_norms, stop_sharing_norms
 from hf_decentral.sync.gossip.exchange import WeightExchange
-from hf_decentral.sync.gossip.norms import RecentSteps
 from hf_decentral.sync.gossip.reads.patches import use_local_weights
 from hf_decentral.sync.gossip.step import GossipStep
-from hf_decentral.sync.gossip.stream.exchange import Stream
 from hf_decentral.sync.replicas.checks import Describe
 from hf_decentral.sync.replicas.parameters import (
     drop_gradients,
@@ -32,6 +30,9 @@ from hf_decentral.sync.replicas.parameters import (
 from hf_decentral.sync.transport import Transport
 from hf_decentral.topology.base import Topology
 from hf_decentral.utils.patching import temporarily_set_attributes
+
+if TYPE_CHECKING:
+    from hf_decentral.sync.gossip.stream.exchange import Stream
 
 
 class _OneModel(Protocol):
@@ -90,7 +91,7 @@ class Gossip(GossipStep):
     @property
     def stream(self) -> Stream | None:
         """The exchange, if gossip is streamed."""
-        return self.exchange if isinstance(self.exchange, Stream) else None
+        return cast("Stream", self.exchange) if self.exchange.is_streamed else None
 
     def store_model_and_hook_remover(self, model: nn.Module | None, remove_hooks: Callable[[], None]) -> None:
         """Store the model that the optimizer trains, and the function that :meth:`remove` calls to unregister
@@ -367,4 +368,8 @@ class Gossip(GossipStep):
 def _create_weight_exchange(gossip: GossipStep, previous: WeightExchange | None = None) -> WeightExchange:
     """Return the exchange that an optimizer's plan asks for, to take the place of a ``previous`` one."""
     schedule = gossip.plan.method.stream
-    return BucketExchange(gossip, previous) if schedule is None else Stream(gossip, schedule, previous)
+    if schedule is None:
+        return BucketExchange(gossip, previous)
+    from hf_decentral.sync.gossip.stream.exchange import Stream
+
+    return Stream(gossip, schedule, previous)

@@ -70,6 +70,7 @@ class GossipHooks:
         self._nonfinite_steps_in_a_row = 0
         self._gpu_check: _GpuCheck | None = None
         self._decisions = DecisionCheck(gossip, model) if DecisionCheck.is_needed(gossip) else None
+        self._due_decisions = self._decisions  # None in the many steps in which that check has nothing to do
 
         optimizer = self._optimizer
         # This hook moves to the front, so that hooks registered earlier see unscaled gradients too.
@@ -160,9 +161,8 @@ class GossipHooks:
                 "parameters than those that are being sent",
                 "call backward() yourself and then step() without a closure; L-BFGS cannot be decentralized",
             )
-        decisions = self._decisions
-        if decisions is not None and decisions.steps >= decisions.due_step:
-            decisions.before_averaging()
+        if self._due_decisions:
+            self._due_decisions.before_averaging()
         if not self._gossip.is_step_without_update:
             self._check_gradients()
         self._outermost_step_frame = caller
@@ -174,29 +174,33 @@ class GossipHooks:
         collecting = nullcontext() if deferral is None else deferral.collect()
         with torch.no_grad(), collecting:
             self._gossip.before_step()
-        if decisions is not None and decisions.steps >= decisions.due_step:
-            decisions.before_update()
+        if self._due_decisions:
+            self._due_decisions.before_update()
 
     @_disable_dynamo
     def _run_gossip_after_step(
         self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> None:
-        if find_optimizer_step_frame() is self._outermost_step_frame:
-            self._outermost_step_frame = None
-            decisions = self._decisions
-            try:
-                if decisions is not None and decisions.steps >= decisions.due_step:
-                    decisions.after_update()
-                with torch.no_grad():
-                    self._gossip.after_step()
-                if decisions is not None:
-                    decisions.steps += 1
-                    if decisions.steps >= decisions.due_step:
-                        decisions.after_step()
-            finally:
-                # AccumAdam's update has copied the weights into the send buffers. The script may change the
-                # weights from now on, so later rounds must not reuse those copies.
-                self._gossip.deferral = None
+        if find_optimizer_step_frame() is not self._outermost_step_frame:
+            return
+        self._outermost_step_frame = None
+        try:
+            if self._due_decisions:
+                self._due_decisions.after_update()
+            with torch.no_grad():
+                self._gossip.after_step()
+            if self._decisions:
+                self._count_step(self._decisions)
+        finally:
+            # AccumAdam's update has copied the weights into the send buffers. The script may change the
+            # weights from now on, so later rounds must not reuse those copies.
+            self._gossip.deferral = None
+
+    def _count_step(self, decisions: DecisionCheck) -> None:
+        decisions.steps += 1
+        if decisions.steps >= decisions.due_step:
+            decisions.after_step()  # which may put the next look off
+        self._due_decisions = decisions if decisions.steps >= decisions.due_step else None
 
     def _create_average_deferral_if_supported(self) -> AverageDeferral | None:
         """Return a collector of the averages that this step's update applies, or None if it cannot."""

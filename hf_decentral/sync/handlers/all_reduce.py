@@ -29,11 +29,9 @@ from hf_decentral.sync.handlers.config import SyncConfig
 from hf_decentral.sync.handlers.earlier_trainings import free_earlier_trainings
 from hf_decentral.sync.handlers.parts.look_ahead import LookAheadOffsets
 from hf_decentral.sync.handlers.parts.messages import SmallMessages
-from hf_decentral.sync.handlers.parts.traffic import Traffic
 from hf_decentral.sync.handlers.state import RunState, StockJob
-from hf_decentral.sync.handlers.tally import TrafficCounters
+from hf_decentral.sync.handlers.tally import Traffic, TrafficCounters
 from hf_decentral.sync.replicas import replicas
-from hf_decentral.sync.replicas.backward import call_after_gradients_are_averaged
 from hf_decentral.sync.replicas.ddp import (
     average_bucket,
     comm_hook,
@@ -42,6 +40,7 @@ from hf_decentral.sync.replicas.ddp import (
     wrap_ddp_pre_forward,
 )
 from hf_decentral.sync.replicas.handshake import broadcast_from_first_worker
+from hf_decentral.sync.replicas.listeners import call_after_gradients_are_averaged
 from hf_decentral.sync.replicas.module_hooks import CopySafeModuleHook
 from hf_decentral.sync.replicas.parameters import (
     find_trained_models,

@@ -23,9 +23,8 @@ from hf_decentral.sync.handlers.config import SyncConfig
 from hf_decentral.sync.handlers.earlier_trainings import record_end_of_training
 from hf_decentral.sync.handlers.parts.look_ahead import LookAheadOffsets
 from hf_decentral.sync.handlers.parts.messages import SmallMessages
-from hf_decentral.sync.handlers.parts.traffic import Traffic
 from hf_decentral.sync.handlers.state import RunState
-from hf_decentral.sync.handlers.tally import StepStatistics
+from hf_decentral.sync.handlers.tally import StepStatistics, Traffic
 from hf_decentral.sync.replicas import replicas
 from hf_decentral.sync.replicas.parameters import (
     find_trained_models,
@@ -64,6 +63,8 @@ class SyncHandler:
     """Whether each worker has its own weights, loss and optimizer state."""
     reduces_gradients = False
     """Whether gradients are averaged between the workers."""
+    may_average_gradients = True
+    """Whether they are, or may be later, if only inside a node."""
     measures_distance = True
     """Whether the distance between the workers' parameters can be computed."""
     node: Node | None = None

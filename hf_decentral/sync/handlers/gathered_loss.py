@@ -22,7 +22,7 @@ from torch import Tensor
 
 from hf_decentral.errors import SettingsError
 from hf_decentral.sync.handlers.base import SyncHandler
-from hf_decentral.sync.replicas.backward import add_backward_listener, find_nodes_in_graph
+from hf_decentral.sync.replicas.listeners import add_backward_listener, find_nodes_in_graph
 from hf_decentral.sync.transport.interception import gather_observers, wrap_process_group_methods
 from hf_decentral.utils.log import warn_once
 

@@ -25,8 +25,7 @@ from hf_decentral.sync.handlers.earlier_trainings import free_earlier_trainings
 from hf_decentral.sync.handlers.gathered_loss import watch_for_gathered_loss
 from hf_decentral.sync.handlers.skipped_steps import skipped_steps
 from hf_decentral.sync.replicas.initial_weights import get_named_tensors, synchronize_over_transport
-from hf_decentral.sync.replicas.local_tensors import is_worker_local
-from hf_decentral.sync.replicas.parameters import find_trained_models
+from hf_decentral.sync.replicas.parameters import find_trained_models, is_worker_local
 
 # An optimizer in this set already gossips, so preparing it again skips decentralize(). That call refuses any
 # other optimizer that already gossips, such as one that the script has set up.
@@ -42,6 +41,7 @@ class GossipHandler(SyncHandler):
     """
 
     replicas_differ = True
+    may_average_gradients = False
 
     def __init__(self, config: SyncConfig, options: Callable[[], dict[str, Any]]) -> None:
         super().__init__(config)

@@ -37,7 +37,6 @@ from torch import Tensor, nn
 from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
 
-from hf_decentral.sync.allreduce.reducer.join import announce_collective
 from hf_decentral.sync.gossip.reads.activity import activity
 from hf_decentral.sync.handlers.deadlocks import DeadlockWatch, Status
 from hf_decentral.sync.handlers.skip_records import (
@@ -49,7 +48,7 @@ from hf_decentral.sync.handlers.skip_records import (
     collect_status,
     find_call_site,
 )
-from hf_decentral.sync.replicas.backward import add_backward_listener, call_after_gradients_are_averaged
+from hf_decentral.sync.replicas.listeners import add_backward_listener, call_after_gradients_are_averaged
 from hf_decentral.sync.replicas.steps import is_dummy_step, is_inside_step, is_nested_step
 from hf_decentral.sync.transport import interception
 
@@ -246,6 +245,8 @@ class SkippedSteps:
         all_attempts = self._optimizers.values()
         self._publish_progress(meetings=meetings + 1)
         if len(self._node) > 1:
+            from hf_decentral.sync.allreduce.reducer.join import announce_collective
+
             # The node's other processes may still need this one for further backward passes.
             announce_collective("meeting")
         early = [

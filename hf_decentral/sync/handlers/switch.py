@@ -34,6 +34,8 @@ class GossipThenAllReduceHandler(GossipHandler, AllReduceHandler):
     gossip phase.
     """
 
+    may_average_gradients = True
+
     def __init__(self, config: SyncConfig, options: Callable[[], dict[str, Any]], switch_step: int) -> None:
         super().__init__(config, options)
         self._switch_step = switch_step

@@ -8,9 +8,11 @@ divides by ``eps``.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import lru_cache
 from typing import Any
 
 
+@lru_cache
 def compute_moment_bound(beta1: float, beta2: float) -> float:
     """Return the ``K`` for which Adam's moments satisfy ``m^2 <= K v``, whatever the gradients are.
 

@@ -15,13 +15,14 @@ from torch._utils import _flatten_dense_tensors
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
-from hf_decentral.sync.replicas.local_tensors import exclude_worker_local_tensors
-
 if TYPE_CHECKING:
     from torch.distributed.fsdp import FSDPModule
     from torch.distributed.tensor import DTensor
 
     from hf_decentral.sync.transport import Transport
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 
 _IS_SLICE_ATTRIBUTE = "_hf_decentral_is_slice"
@@ -33,6 +34,11 @@ _get_gradient = attrgetter("grad")
 
 MIN_PRUNED_SHARE = 0.01
 """The share of a matrix's elements that must be zero for it to count as pruned or masked."""
+# The marks are attributes of the tensor, so that no lookup table is needed.
+RULE_MARK = "_hf_decentral_rule"
+"""The attribute with the number of a tensor's rule, which is negative if that rule never averages."""
+IGNORED_MARK = "_hf_decentral_ignored"
+"""The attribute that is True if the model tells DDP to ignore the tensor."""
 
 
 def is_dtensor(tensor: Any) -> TypeGuard[DTensor]:
@@ -141,6 +147,17 @@ def has_pruned_weights(p: Tensor) -> bool:
 def get_params(optimizer: Optimizer) -> list[Tensor]:
     """Return the parameters of all groups of an optimizer."""
     return [p for group in optimizer.param_groups for p in group["params"]]
+
+
+def is_worker_local(tensor: Tensor) -> bool:
+    """Return whether a tensor stays on its worker and is never averaged."""
+    return not exclude_worker_local_tensors([tensor])
+
+
+def exclude_worker_local_tensors(tensors: Iterable[Tensor]) -> list[Tensor]:
+    """Return those of the tensors that are averaged between workers."""
+    # This runs for all parameters in every step, so it calls no helper for each of them.
+    return [t for t in tensors if getattr(t, RULE_MARK, 0) >= 0 and not getattr(t, IGNORED_MARK, False)]
 
 
 def get_trainable_params(optimizer: Optimizer) -> list[Tensor]:

@@ -28,7 +28,7 @@ from hf_decentral.script_patches.methods import Method, replace_method
 from hf_decentral.tools.bench import variants
 from hf_decentral.tools.bench.compare_methods import ComparedMethod, parse_method
 from hf_decentral.tools.bench.harmless import make_script_harmless
-from hf_decentral.utils.method_wrappers import AcceleratorLayer, install_wrappers, wraps_method
+from hf_decentral.utils.patching import AcceleratorLayer, install_wrappers, wraps_method
 
 
 class StepRecorder:

@@ -17,7 +17,7 @@ from hf_decentral.features.same_batch.single_gpu.services import HubPatches
 from hf_decentral.script_patches.deferred import call_after_import
 from hf_decentral.script_patches.methods import Method, replace_function, replace_method
 from hf_decentral.utils.log import print_notice_once
-from hf_decentral.utils.method_wrappers import AcceleratorLayer, TrainerLayer, install_wrappers, wraps_method
+from hf_decentral.utils.patching import AcceleratorLayer, TrainerLayer, install_wrappers, wraps_method
 
 _VARIABLES = {"HF_DECENTRAL_RESUME": "", "WANDB_MODE": "disabled", "COMET_MODE": "DISABLED"}
 _NEVER = 10**12  # steps

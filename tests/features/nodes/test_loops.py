@@ -15,8 +15,8 @@ from torch import nn
 
 from hf_decentral import AccumAdamW, DecentralizedPlugin, use_local_weights
 from hf_decentral.errors import MismatchError
+from hf_decentral.sync.gossip.clipping import RecentSteps
 from hf_decentral.sync.gossip.mean import MeanCache
-from hf_decentral.sync.gossip.norms import RecentSteps
 from hf_decentral.sync.gossip.slices import ROWS
 from tests.cells import both_parts
 from tests.processes import run

@@ -20,8 +20,7 @@ from hf_decentral.job.planner.step_ratios import (
     estimate_stream_ratio,
 )
 from hf_decentral.plugin import lifecycle
-from hf_decentral.sync.handlers.parts.traffic import Traffic
-from hf_decentral.sync.handlers.tally import TrainingTotals
+from hf_decentral.sync.handlers.tally import Traffic, TrainingTotals
 from hf_decentral.sync.transport.link_test import LinkBandwidth
 from tests.features.auto.links import long_steps, only_gossip
 from tests.features.report.loops import Loop, listen

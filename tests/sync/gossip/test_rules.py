@@ -16,7 +16,7 @@ from hf_decentral.sync.gossip.attach import switch_topology
 from hf_decentral.sync.gossip.averaging.rules import ParameterAveragingRule, parse_per_parameter_rules
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.handlers.config import SyncConfig
-from hf_decentral.sync.replicas.local_tensors import is_worker_local
+from hf_decentral.sync.replicas.parameters import is_worker_local
 from hf_decentral.sync.transport import InMemoryTransport
 from tests.processes import run
 from tests.sync.cases import gradient, parameters, train_one, train_stacked

@@ -27,7 +27,7 @@ from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
 from hf_decentral.sync.handlers.state import StockJob
 from hf_decentral.sync.replicas.parameters import get_full_shape
 from hf_decentral.sync.transport.processes import compute_ring_traffic_factor, get_backend
-from hf_decentral.utils.method_wrappers import Method
+from hf_decentral.utils.patching import Method
 
 OFFLOAD_LINE = "offload_optimizer_device: cpu"
 _SHARDED_BY_STAGE: tuple[Part, ...] = ("optimizer", "gradients", "weights")  # each stage adds one

@@ -38,7 +38,7 @@ from hf_decentral.sync.transport.layout import create_groups_and_get_own
 from hf_decentral.sync.transport.nodes import NodeRanks, find_nodes, get_backend_inside_node
 from hf_decentral.topology.base import Hosts
 from hf_decentral.utils.log import warn_once
-from hf_decentral.utils.method_wrappers import Method
+from hf_decentral.utils.patching import Method
 
 _VERSIONS = ">=0.16,<0.21"  # as in pyproject.toml
 

@@ -19,8 +19,7 @@ from hf_decentral.features.sharded.backends import (
 )
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.plugin.backend_choice import find_deepspeed_plugin
-from hf_decentral.utils.method_wrappers import Method
-from hf_decentral.utils.patching import temporarily_set_attributes
+from hf_decentral.utils.patching import Method, temporarily_set_attributes
 
 
 class EarlyZeroGroups:

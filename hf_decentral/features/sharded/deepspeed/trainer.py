@@ -13,8 +13,13 @@ import transformers.trainer
 
 from hf_decentral.job.checkpoint import snapshot
 from hf_decentral.trainer.checkpoints.read.loader import CheckpointLoader
-from hf_decentral.utils.method_wrappers import Method, TrainerLayer, install_wrappers, wraps_method
-from hf_decentral.utils.patching import temporarily_set_attributes
+from hf_decentral.utils.patching import (
+    Method,
+    TrainerLayer,
+    install_wrappers,
+    temporarily_set_attributes,
+    wraps_method,
+)
 
 _LAYER = TrainerLayer.DEEPSPEED
 _LIBRARIES = "transformers.", "trl.", "hf_decentral."

@@ -30,7 +30,7 @@ from hf_decentral.sync.handlers.state import StockJob
 from hf_decentral.sync.replicas.parameters import find_fsdp_modules, get_params
 from hf_decentral.sync.transport import messages
 from hf_decentral.utils.combinations import FSDP2, NOT_STOCK, make_refusal
-from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install_wrappers, wraps_method
+from hf_decentral.utils.patching import AcceleratorLayer, Method, install_wrappers, wraps_method
 
 
 class FsdpBackend(NodeBackend):

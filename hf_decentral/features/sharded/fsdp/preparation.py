@@ -21,6 +21,7 @@ from hf_decentral.features.sharded.fsdp.conversion import convert_wrap_policy
 from hf_decentral.features.sharded.fsdp.whole_weights import WholeWeights
 from hf_decentral.job.checkpoint.snapshot import gather_tensor, shard_like_dtensor
 from hf_decentral.sync.handlers.base import CurrentHandler, SyncHandler
+from hf_decentral.sync.replicas.listeners import add_step_listener
 from hf_decentral.sync.replicas.parameters import (
     find_fsdp_modules,
     get_params,
@@ -28,9 +29,13 @@ from hf_decentral.sync.replicas.parameters import (
     reshard_fsdp_modules,
     to_local,
 )
-from hf_decentral.sync.replicas.step_listeners import add_step_listener
-from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install_wrappers, wraps_method
-from hf_decentral.utils.patching import temporarily_set_attributes
+from hf_decentral.utils.patching import (
+    AcceleratorLayer,
+    Method,
+    install_wrappers,
+    temporarily_set_attributes,
+    wraps_method,
+)
 
 _Slots = list[tuple[nn.Module, str, Tensor]]  # a layer, and the name and value of one of its parameters
 

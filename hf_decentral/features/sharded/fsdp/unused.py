@@ -27,7 +27,7 @@ from hf_decentral.features.balance.sharded_layers import (
 from hf_decentral.features.sharded.fsdp.conversion import was_fsdp1
 from hf_decentral.plugin.backend import INSIDE
 from hf_decentral.sync.handlers.base import CurrentHandler, SyncHandler
-from hf_decentral.sync.replicas.backward import add_backward_listener, find_parameters_in_graph
+from hf_decentral.sync.replicas.listeners import add_backward_listener, find_parameters_in_graph
 from hf_decentral.sync.transport import messages
 from hf_decentral.sync.transport.interception import leave_collectives_to_torch
 from hf_decentral.utils.patching import temporarily_set_attributes

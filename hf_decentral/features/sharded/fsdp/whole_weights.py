@@ -23,7 +23,7 @@ from hf_decentral.features.sharded.fsdp.summoning import SummonedParameters
 from hf_decentral.job.checkpoint.snapshot import State, clone_state_dict, gather_tensor, gather_tensors
 from hf_decentral.sync.handlers.base import CurrentHandler, SyncHandler
 from hf_decentral.sync.replicas.parameters import find_fsdp_modules, reshard_fsdp_modules
-from hf_decentral.utils.method_wrappers import Method
+from hf_decentral.utils.patching import Method
 from hf_decentral.utils.shard_reads import wants_shards
 
 _OWNER = "_hf_decentral_whole_weights"

@@ -10,14 +10,16 @@ A wrapper keeps its synchronizer alive. Its Accelerator and the prepared optimiz
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary, WeakSet
 
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from hf_decentral.sync.allreduce.reducer.synchronizer import GradientSynchronizer
 from hf_decentral.utils.wrappers import unwrap_compiled
+
+if TYPE_CHECKING:
+    from hf_decentral.sync.allreduce.reducer.synchronizer import GradientSynchronizer
 
 _SYNCHRONIZER = "_gradient_synchronizer"
 _KEPT = "_kept_wrappers"

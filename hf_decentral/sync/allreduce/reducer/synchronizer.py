@@ -33,13 +33,14 @@ from hf_decentral.sync.allreduce.reducer.arrivals import Arrivals
 from hf_decentral.sync.allreduce.reducer.averager import BucketAverager, make_update_in_backward_error
 from hf_decentral.sync.allreduce.reducer.interface import Run
 from hf_decentral.sync.allreduce.reducer.roll_call import RollCall
-from hf_decentral.sync.replicas.backward import (
+from hf_decentral.sync.replicas.listeners import (
     add_backward_listener,
+    add_step_listener,
+    add_unscale_listener,
     find_leaves_in_graph,
     run_callbacks_at_end,
 )
 from hf_decentral.sync.replicas.parameters import get_params
-from hf_decentral.sync.replicas.step_listeners import add_step_listener, add_unscale_listener
 from hf_decentral.sync.replicas.steps import is_dummy_step, is_nested_step
 from hf_decentral.utils.log import warn_once
 

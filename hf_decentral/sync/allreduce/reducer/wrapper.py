@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from copy import deepcopy
 from functools import cache, partial, partialmethod
 from operator import getitem
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
@@ -25,21 +25,22 @@ from torch.utils._pytree import tree_map_only
 
 from hf_decentral import features
 from hf_decentral.migrations.tensors import add_ddp_prefix
-from hf_decentral.sync.allreduce.reducer.interface import Run
-from hf_decentral.sync.allreduce.reducer.join import NodeJoin, announce_collectives_to
 from hf_decentral.sync.allreduce.reducer.owners import (
     find_synchronizer,
     remove_owner,
     retire_synchronizers,
     set_owner,
 )
-from hf_decentral.sync.allreduce.reducer.synchronizer import GradientSynchronizer
 from hf_decentral.sync.replicas.ddp import average_bucket
 from hf_decentral.sync.replicas.initial_weights import replace_ddp_broadcast
 from hf_decentral.sync.replicas.managed_ddp import mark_ddp_as_managed
 from hf_decentral.sync.replicas.torch_hooks import absorb_torch_hook
 from hf_decentral.sync.transport.interception import leave_collectives_to_torch
 from hf_decentral.utils.wrappers import unwrap_compiled
+
+if TYPE_CHECKING:
+    from hf_decentral.sync.allreduce.reducer.interface import Run
+    from hf_decentral.sync.allreduce.reducer.join import NodeJoin
 
 _Method = Callable[..., Any]
 _FORWARDS = "_forwards_attributes"
@@ -66,6 +67,10 @@ def attach_synchronizer(model: DistributedDataParallel, run: Run, join: NodeJoin
     Args:
         join: connects the processes of a node, if the wrapper averages only among those.
     """
+    # Gossip between single processes needs only the rest of this module.
+    from hf_decentral.sync.allreduce.reducer.join import announce_collectives_to
+    from hf_decentral.sync.allreduce.reducer.synchronizer import GradientSynchronizer
+
     _patch_class()
     announce_collectives_to(join)
     if model.static_graph or name_feature_of_torch_reducer(model.module):

@@ -8,6 +8,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import NamedTuple
 
 import torch
+import torch.distributed as dist
 from torch import Tensor
 from torch.optim import Optimizer
 
@@ -46,6 +47,14 @@ class Activity:
     def count_collective(self) -> None:
         """Note a call that all processes make."""
         self.position = self.position._replace(collectives=self.position.collectives + 1)
+
+    def observe_collective(self, name: str, group: dist.ProcessGroup) -> None:
+        """Count a call of torch.distributed, if the training thread makes it with all processes."""
+        if threading.current_thread() is threading.main_thread() and not name.startswith(("send", "recv")):
+            is_barrier = "barrier" in name and group.size() == dist.get_world_size()
+            self.barriers += is_barrier
+            if is_barrier or group is dist.group.WORLD:
+                self.count_collective()
 
     def watch_backward(self, losses: Sequence[Tensor]) -> AbstractContextManager[None]:
         """Note that a backward pass begins."""

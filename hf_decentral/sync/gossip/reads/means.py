@@ -10,15 +10,17 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import groupby
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
 from hf_decentral.sync.gossip.bucket import group_by_size
-from hf_decentral.sync.gossip.stream.catch_up import StreamCopy
 from hf_decentral.sync.transport import ProcessTransport
+
+if TYPE_CHECKING:
+    from hf_decentral.sync.gossip.stream.catch_up import StreamCopy
 
 _MESSAGE_ELEMENTS = 1 << 22
 

@@ -26,9 +26,12 @@ from hf_decentral.sync.gossip.reads.offers import NO_OFFER, try_to_offer
 from hf_decentral.sync.gossip.reads.rounds import POLL_SECONDS, ReadRounds, Request
 from hf_decentral.sync.gossip.reads.weights import Replacement, Weights
 from hf_decentral.sync.gossip.registry import find_gossip_handle
-from hf_decentral.sync.replicas.backward import add_backward_listener
+from hf_decentral.sync.replicas.listeners import (
+    add_backward_listener,
+    add_step_end_listener,
+    add_step_listener,
+)
 from hf_decentral.sync.replicas.parameters import is_dtensor
-from hf_decentral.sync.replicas.step_listeners import add_step_end_listener, add_step_listener
 from hf_decentral.sync.replicas.steps import is_inside_step, is_nested_step
 from hf_decentral.sync.transport import ProcessTransport
 from hf_decentral.utils.log import warn_once

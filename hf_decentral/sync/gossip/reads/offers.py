@@ -14,7 +14,6 @@ from hf_decentral.sync.gossip.reads.activity import activity
 from hf_decentral.sync.gossip.reads.means import Note, TensorNote
 from hf_decentral.sync.gossip.reads.rounds import ReadRounds
 from hf_decentral.sync.gossip.reads.weights import Weights
-from hf_decentral.sync.gossip.stream.catch_up import StreamCopy
 from hf_decentral.sync.replicas.deferred import weight_views
 from hf_decentral.sync.transport import ProcessTransport
 from hf_decentral.sync.transport.background import use_idle_stream
@@ -22,6 +21,7 @@ from hf_decentral.sync.transport.spare import SpareTransport
 
 if TYPE_CHECKING:
     from hf_decentral.sync.gossip.handle import Gossip
+    from hf_decentral.sync.gossip.stream.catch_up import StreamCopy
 
 
 class Offer(NamedTuple):

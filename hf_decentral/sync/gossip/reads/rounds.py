@@ -27,7 +27,7 @@ from hf_decentral.sync.gossip import stopping
 from hf_decentral.sync.gossip.bucket import defer_signal_handlers
 from hf_decentral.sync.gossip.reads.activity import Position, activity
 from hf_decentral.sync.gossip.reads.means import Connections, Note, compute_means
-from hf_decentral.sync.replicas.backward import add_backward_listener
+from hf_decentral.sync.replicas.listeners import add_backward_listener
 from hf_decentral.sync.transport import ProcessTransport, interception
 from hf_decentral.sync.transport.groups import TransportGroups, get_backend_string_with_gloo, remove_nccl
 from hf_decentral.sync.transport.layout import ShardLayout, create_groups_and_get_own
@@ -337,14 +337,7 @@ def _watch_script() -> None:
                 rounds.end_before_groups_are_destroyed()
         original(group)
 
-    def count_collective(name: str, group: dist.ProcessGroup) -> None:
-        if threading.current_thread() is threading.main_thread() and not name.startswith(("send", "recv")):
-            is_barrier = "barrier" in name and group.size() == dist.get_world_size()
-            activity.barriers += is_barrier
-            if is_barrier or group is dist.group.WORLD:
-                activity.count_collective()
-
     dist.ProcessGroup.shutdown = shutdown  # type: ignore[method-assign, assignment]
     add_backward_listener(activity)
     interception.wrap_process_group_methods()
-    interception.observers.append(count_collective)
+    interception.observers.append(activity.observe_collective)

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from hf_decentral.sync.gossip.consensus import map_checksums
 from hf_decentral.sync.gossip.reads.activity import activity
-from hf_decentral.sync.replicas.local_tensors import exclude_worker_local_tensors
+from hf_decentral.sync.replicas.parameters import exclude_worker_local_tensors
 
 _SAMPLE_ELEMENTS = 16
 

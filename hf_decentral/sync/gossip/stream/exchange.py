@@ -56,6 +56,8 @@ class Stream(WeightExchange):
         rewrites: how often the shared model has made this exchange write weights between two steps.
     """
 
+    is_streamed = True
+
     def __init__(self, gossip: GossipStep, schedule: StreamSchedule, previous: WeightExchange | None) -> None:
         self.schedule = schedule
         self.machines = MachineGroups(gossip.workers, gossip.plan.hosts)

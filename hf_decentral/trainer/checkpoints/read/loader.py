@@ -42,8 +42,7 @@ from hf_decentral.trainer.checkpoints.write.training_state import restore_horizo
 from hf_decentral.trainer.checkpoints.write.writer import TrainerCheckpoints
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.utils.log import print_status, warn_once
-from hf_decentral.utils.method_wrappers import Method, TrainerLayer, wraps_method
-from hf_decentral.utils.patching import temporarily_set_attributes
+from hf_decentral.utils.patching import Method, TrainerLayer, temporarily_set_attributes, wraps_method
 from hf_decentral.utils.shard_reads import keep_state_dict_sharded
 
 resume_observers: list[Callable[[train_calls.TrainCall, Gather], None]] = []

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import tempfile
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any, cast
@@ -59,7 +59,8 @@ class ResumedStep:
         self.has_ended_training = False
         callbacks = self._trainer.callback_handler
         follow = partial(self._finish_before_epoch, callbacks.call_event)
-        with self._training, temporarily_set_attributes(callbacks, call_event=follow):
+        following = temporarily_set_attributes(callbacks, call_event=follow) if checkpoint else nullcontext()
+        with self._training, following:
             yield
 
     def _finish_before_epoch(

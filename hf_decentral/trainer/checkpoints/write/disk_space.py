@@ -18,7 +18,7 @@ from hf_decentral.errors import CheckpointError
 from hf_decentral.job.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
 from hf_decentral.job.checkpoint.edits import OPTIMIZER_FILES, list_dispensable_files
 from hf_decentral.job.checkpoint.workers import can_deduplicate_against_stock_files
-from hf_decentral.optimizers import get_window
+from hf_decentral.optimizers.accum_rule import get_window
 from hf_decentral.sync.codecs.gradients.formats import PLAIN, is_quantized
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.replicas.machines import get_machine

@@ -25,7 +25,8 @@ from hf_decentral.job.checkpoint.shards import write_state
 from hf_decentral.job.checkpoint.snapshot import State
 from hf_decentral.job.checkpoint.source import EXACT_ADVICE, lacks_optimizer_files
 from hf_decentral.migrations import upgrade_horizon
-from hf_decentral.optimizers import ACCUM_WARMUP, SHORT, choose_short_window, get_window
+from hf_decentral.optimizers import ACCUM_WARMUP, SHORT, choose_short_window
+from hf_decentral.optimizers.accum_rule import get_window
 from hf_decentral.optimizers.export_guard import save_guarded
 from hf_decentral.plugin.membership import count_gossiping_workers
 from hf_decentral.sync.gossip.registry import STATE_KEY
@@ -34,7 +35,7 @@ from hf_decentral.trainer.checkpoints.write import worker_files
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.upstream import is_method_defined_in, is_overridden
 from hf_decentral.utils.log import warn_once
-from hf_decentral.utils.method_wrappers import Method
+from hf_decentral.utils.patching import Method
 
 # TRL's overrides only add files to a checkpoint, so they do not count as custom saving code.
 _HARMLESS_OVERRIDE_MODULES = ("trl.",)

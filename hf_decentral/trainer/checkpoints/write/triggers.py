@@ -27,8 +27,7 @@ from hf_decentral.trainer.checkpoints.write.writer import SaveReason, TrainerChe
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.lockstep import SyncedCallbackHandler
 from hf_decentral.utils.log import print_status
-from hf_decentral.utils.method_wrappers import Method, TrainerLayer, wraps_method
-from hf_decentral.utils.patching import temporarily_set_attributes
+from hf_decentral.utils.patching import Method, TrainerLayer, temporarily_set_attributes, wraps_method
 
 _FLAGS_THAT_NEED_AVERAGING = ("should_evaluate", "should_save")
 
@@ -119,18 +118,21 @@ class SaveTriggers:
         step = self._trainer.state.global_step
         # The Trainer comes here twice after an epoch's last step. The second time, the epoch has ended.
         self.set_is_before_epoch_end(step != self._last_ended_step)
+        if self._last_ended_step < 0:
+            self._train_call.add_to_history()
         self._last_ended_step = step
-        self._train_call.add_to_history()
         self._postpone_eval_and_save_if_signalled()
 
     def _postpone_eval_and_save_if_signalled(self) -> None:
         """Leave gossip's due evaluation or checkpoint to the resume, since averaging takes too long."""
         control = self._trainer.control
-        if self._signals is None or not has_multiple_gossip_workers(self._trainer.plugin.handler):
-            return
         due_flags = self._postponed_flags | {
             flag for flag in _FLAGS_THAT_NEED_AVERAGING if getattr(control, flag)
         }
+        if self._signals is None or not (due_flags or self._is_stopping):
+            return
+        if not has_multiple_gossip_workers(self._trainer.plugin.handler):
+            return
         # A run that ends at this step is not resumed, so it evaluates and saves now despite a signal.
         if control.should_training_stop:
             self._is_stopping = False

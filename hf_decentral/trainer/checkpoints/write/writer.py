@@ -43,8 +43,7 @@ from hf_decentral.trainer.checkpoints.write.training_state import (
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.upstream import is_method_defined_in, is_overridden
 from hf_decentral.utils.log import warn_once
-from hf_decentral.utils.method_wrappers import Method, TrainerLayer, wraps_method
-from hf_decentral.utils.patching import temporarily_set_attributes
+from hf_decentral.utils.patching import Method, TrainerLayer, temporarily_set_attributes, wraps_method
 from hf_decentral.utils.shard_reads import keep_state_dict_sharded
 
 logger = logging.getLogger(__name__)

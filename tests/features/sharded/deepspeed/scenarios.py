@@ -15,7 +15,7 @@ from transformers import TrainerCallback
 from hf_decentral import DecentralizedTrainer
 from hf_decentral.errors import CheckpointError, LaunchError
 from hf_decentral.features.export.export import export_checkpoint
-from hf_decentral.utils.method_wrappers import DECLARATIONS, TrainerLayer
+from hf_decentral.utils.patching import DECLARATIONS, TrainerLayer
 from tests.features.sharded.deepspeed import runs
 from tests.features.sharded.deepspeed.runs import SAVES, assert_close, make_trainer, read_weights, train
 from tests.streamed import skip_warm_up
