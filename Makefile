@@ -1,7 +1,7 @@
 # make demo   a small GPT-2 on one machine, and on two with a slow link under DDP, bf16, 4 bits and gossip: table and plot
 # make test   lint, types and the quick tests; those that need a missing program are skipped, and listed
 # make test-all   everything that is checked before a change lands
-# make python313   the tests of torchft and Decent-DP, which need python3.13; part of test-all
+# make python313   the tests of torchft, which needs python3.13; part of test-all
 # make exhaustive   the further cells of the tests' tables, which test-all leaves out; run it before a release
 # make gpu   the README's uses, all methods, speed and loss on a real GPU; PARTS=... picks some, DEVICE=virtual rehearses
 # make docs   the manual as a searchable site, in build/site; fails on a broken link
@@ -22,13 +22,15 @@ BIN    := $(VENV)/bin
 BASIC  := $(VENV)/basic
 READY  := $(VENV)/ready
 COMPILED := $(VENV)/compiled
-# torchft and Decent-DP have no build for a later Python, so their tests get an environment of their own.
+# torchft has no build for a later Python, so its tests get an environment of their own.
 VENV313 := build/python3.13
 # Collecting only their files saves each lane half a minute.
 FILES313 = $(shell grep -rl --include='test_*.py' mark.python313 tests | sort)
 SITE := -c 'import sysconfig; print(sysconfig.get_path("purelib"))'
 # Python compiles the few modules that it imports much sooner than pip compiles all of them.
 INSTALL := -m pip install --quiet --no-compile --constraint constraints.txt --editable
+# The paper's authors' package is pure Python, but declares that it needs 3.13 or older. It imports loguru.
+DECENT_DP := -m pip install --quiet --no-deps --ignore-requires-python --constraint constraints.txt decent-dp loguru
 # Slow tests side by side, more than there are cores: many of them wait for workers.
 LANES  ?= 4
 # A test's own timeout is an exception, which a deadlock in C or a waiting `finally` outlasts. This later one
@@ -88,6 +90,7 @@ exhaustive: virtual-gpu $(COMPILED) $(VENV313)/ready
 lint: install
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
+	$(BIN)/lint-imports --no-cache
 
 types: install
 	$(BIN)/mypy
@@ -107,6 +110,7 @@ virtual-gpu: install
 # The ranges in pyproject.toml, such as accelerate>=1.11,<2.
 RANGES = $(shell grep -oE '"(accelerate|torch|transformers)>=[^"]+"' pyproject.toml)
 TESTS ?= tests/trainer tests/plugin tests/sync/handlers tests/sync/transport tests/utils/test_patch_list.py \
+	$(addprefix tests/features/,comparison nodes report same_batch sharded trl) \
 	tests/compat/test_old_states.py tests/optimizers/test_accum_kernel.py tests/optimizers/check_triton_kernel.py
 BASE = $(BIN)
 # TRL installs the newest kernels, with which an old transformers cannot be imported.
@@ -181,6 +185,7 @@ $(BASIC): pyproject.toml constraints.txt
 $(READY): pyproject.toml constraints.txt
 	$(PYTHON) -m venv $(VENV)
 	$(BIN)/python $(INSTALL) '.[test]'
+	$(BIN)/python $(DECENT_DP)
 	touch $(BASIC) $(READY)
 
 # NVIDIA's libraries are half of an environment and the same for every Python, so this one links to their files.

@@ -34,7 +34,6 @@ pytest.register_assert_rewrite(
 # The files and folders that take minutes.
 LONGEST = (
     "tests/sync/codecs/test_triton.py",
-    "tests/tools/bench/test_compare.py",
     *(f"tests/{name}/" for name in ("virtual_gpu", "slurm", "twins", "features/sharded")),
 )
 

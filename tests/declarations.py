@@ -3,7 +3,7 @@
 from importlib import import_module
 
 from hf_decentral.utils.patching import DECLARATIONS
-from tests.style.sources import INSIDE, ROOT, TEXTS
+from tests.sources import INSIDE, ROOT, TEXTS
 
 
 def load_declarations():

@@ -16,7 +16,7 @@ from hf_decentral.errors import DataError, DecentralizedError, PeerLost, Setting
 from hf_decentral.sync.replicas.handshake import check_worker_settings_match
 from hf_decentral.sync.transport.processes import ProcessTransport
 from tests.processes import run
-from tests.style.sources import PATHS, places
+from tests.sources import PATHS, places
 
 CLASSES = {
     name: kind

@@ -68,7 +68,7 @@ MODULES = (
     "torch._dynamo", "torch.distributed.run", "torch.distributed.fsdp", "torch.distributed.checkpoint",
     "torch.utils.data", "transformers.models.gpt2.modeling_gpt2", "datasets", "accelerate.commands.launch",
     "tabulate", "pytest", "hf_decentral.script_patches.patches", "hf_decentral.cli",
-    "hf_decentral.tools.text.pretraining",
+    "hf_decentral.tools.text.pretraining", "hf_decentral.sync.gossip.stream.exchange",
 )  # fmt: skip
 # Imported on first use; these come with extras or with some versions only.
 OPTIONAL_MODULES = (
@@ -84,11 +84,12 @@ OPTIONAL_MODULES = (
 )  # fmt: skip
 # The package imports the modules of these on demand, which each fork would do again.
 PACKAGES = (
-    "sync.allreduce", "sync.handlers", "sync.replicas", "sync.gossip.averaging", "job.checkpoint",
-    "sync.codecs", "sync.gossip", "optimizers", "plugin", "plugin.report", "job.planner", "topology",
-    "trainer", "sync.transport", "job.balance", "sync.codecs.gradients", "trainer.checkpoints.read",
-    "trainer.checkpoints.write", "trainer.checkpoints.rescue",
-    "trainer.evaluation", "sync.transport.link",
+    "sync.allreduce", "sync.allreduce.reducer", "sync.handlers", "sync.replicas", "sync.gossip.averaging",
+    "job.checkpoint", "sync.codecs", "sync.gossip", "optimizers", "plugin",
+    "job.planner", "topology", "trainer", "sync.transport", "sync.codecs.gradients", "script_patches",
+    "trainer.checkpoints.read", "trainer.checkpoints.write", "trainer.evaluation", "sync.transport.link",
+    "features.auto", "features.balance", "features.comparison", "features.nodes", "features.report",
+    "features.rescue", "features.same_batch",
 )  # fmt: skip
 # Variables that are read while something is imported, but for those that change nothing that a test looks at.
 READ_BY_IMPORTS = ("PYTHON", "HF_", "TRANSFORMERS_", "DATASETS_", "TORCH_", "OMP_", "MKL_", "LD_")
@@ -381,9 +382,8 @@ def _preload() -> None:
             importlib.import_module(module)
     for package in PACKAGES:
         for module in pkgutil.iter_modules([str(ROOT.joinpath("hf_decentral", *package.split(".")))]):
-            if module.name != "elastic":
-                with suppress(Exception):  # the tests that need a broken module show its error
-                    importlib.import_module(f"hf_decentral.{package}.{module.name}")
+            with suppress(Exception):  # the tests that need a broken module show its error
+                importlib.import_module(f"hf_decentral.{package}.{module.name}")
     with suppress(ImportError):  # a thousand regular expressions, for saving or loading any model
         importlib.import_module("transformers.conversion_mapping").get_checkpoint_conversion_mapping("gpt2")
     _cache_package_metadata()

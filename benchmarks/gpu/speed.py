@@ -49,7 +49,7 @@ def run(part: Part) -> Iterator[Result]:
     if find_spec("decent_dp") is None:
         methods.remove("decent_dp")
         if part.includes("gpt2-decent_dp"):
-            yield Result("decent_dp", {}, "not run: it needs Python 3.13, and the extra `rivals`")
+            yield Result("decent_dp", {}, "not run: `make install` installs it")
     alone = [f"{model}-alone" for model in MODELS]
     together = [f"{model}-{method}" for model in MODELS for method in methods]
     if not part.is_small:  # a virtual NCCL has no kernel that waits

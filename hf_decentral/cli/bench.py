@@ -38,7 +38,7 @@ class BenchCommand(BenchmarkSettings):
 
     Compare with ddp_tuned, since a small model hardly overlaps in DDP's default buckets. ddp_powersgd:4 sets
     PowerSGD's rank, and post_local_sgd:8 a period. hsdp and +fsdp shard inside each host, and +whole sends
-    one bucket. decent_dp is the package of the paper's authors, from the extra "rivals" on Python 3.13.
+    one bucket. decent_dp is the package of the paper's authors, if it is installed.
     Formats below 4 bits need --shapes real or scaled. Without netem, --latency uses a relay that cannot fill
     a fast link.
     allreduce+auto needs about --warmup 40 to make its choice.

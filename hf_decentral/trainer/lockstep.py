@@ -97,7 +97,7 @@ class SyncedCallbackHandler(CallbackHandler):
         handler: CallbackHandler,
         gather: Gather,
         use_averaged_weights: Callable[[], AbstractContextManager[None]] | None,
-        before_optimizer_step: Callable[[], None],
+        before_optimizer_step: Callable[[], None] | None,
         plugin: DecentralizedPlugin | None,
     ) -> None:
         super().__init__(
@@ -146,7 +146,7 @@ class SyncedCallbackHandler(CallbackHandler):
         with self._use_averaged_weights_for_on_save(state) if event == "on_save" else nullcontext():
             control = super().call_event(event, args, state, control, **kwargs)
 
-        if event == "on_pre_optimizer_step":
+        if event == "on_pre_optimizer_step" and self._before_optimizer_step:
             self._before_optimizer_step()
         if event == "on_epoch_end" and state.global_step >= state.max_steps:
             # Stop at max_steps here: on an iterable dataset, the stock Trainer would not stop a run that was

@@ -69,7 +69,7 @@ def install_parts(trainer: PluginTrainer, batches: BatchLockstep, saver: Trainer
 
     # The next ones serve runs that replace DDP's All-Reduce. Those for gossip wait until a run gossips.
     # The look-ahead is for runs that reduce gradients, which includes an elastic run with plain DDP.
-    before_step: Callable[[], None] = _do_nothing
+    before_step: Callable[[], None] | None = None
     if may_gossip:
         install_for_gossip(trainer)
     if may_gossip and (plugin.is_choosing or is_stream(settings.averaging)):
@@ -79,7 +79,7 @@ def install_parts(trainer: PluginTrainer, batches: BatchLockstep, saver: Trainer
     if replaces_ddp and plugin.backend.steps_in_backward:
         # DeepSpeed steps before any callback, so these patches call before_step instead.
         features.ZeroTrainerPatches(trainer, before_step).install(loader)
-        before_step = _do_nothing
+        before_step = None
     if replaces_ddp:
         _install_synced_callbacks(trainer, before_step, may_gossip)
         averaged_weights.install_for_evaluation_and_saving(trainer)
@@ -112,7 +112,7 @@ def _run_evaluation_loop(trainer: PluginTrainer, original: Method, /, *args: Any
 
 
 def _install_synced_callbacks(
-    trainer: PluginTrainer, before_optimizer_step: Callable[[], None], may_gossip: bool
+    trainer: PluginTrainer, before_optimizer_step: Callable[[], None] | None, may_gossip: bool
 ) -> None:
     """Replace the Trainer's callback handler by one under which all workers follow a callback's decision."""
     use_averaged_weights = None
@@ -125,7 +125,3 @@ def _install_synced_callbacks(
         before_optimizer_step,
         trainer.plugin if may_gossip else None,
     )
-
-
-def _do_nothing() -> None:
-    pass

@@ -184,8 +184,8 @@ def wraps_method[Wrapper: Method](layer: Layer, *names: str) -> Callable[[Wrappe
 
     def declare_wrapper(wrapper: Wrapper) -> Wrapper:
         parts = wrapper.__module__.removeprefix("hf_decentral.").split(".")
-        # job/, sync/ and tools/ only group subpackages, so the name includes the next level: "sync.gossip".
-        package = ".".join(parts[:2]) if parts[0] in ("job", "sync", "tools") else parts[0]
+        # These folders only group subpackages, so the name includes the next level: "sync.gossip".
+        package = ".".join(parts[:2]) if parts[0] in ("features", "job", "sync", "tools") else parts[0]
         DECLARATIONS[wrapper] = Declaration(layer, names, package)
         return wrapper
 

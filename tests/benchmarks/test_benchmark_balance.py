@@ -29,6 +29,7 @@ def compare(rank, folder):
     return script.compare_variants(args)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_variants_share_rows_and_end_at_the_stock_weights(tmp_path):
     slow, fast = processes.run(2, compare, str(tmp_path))

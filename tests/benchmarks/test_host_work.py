@@ -16,7 +16,6 @@ def run_benchmark(tmp_path, *flags):
     return output
 
 
-@pytest.mark.python313
 def test_it_prints_the_ratios_with_quartiles(tmp_path):
     output = run_benchmark(tmp_path, "--blocks=1", "--steps=1", "--warmup=2")
     assert len(re.findall(r"\d\.\d{3} to \d+\.\d{3}", output)) == 5

@@ -8,6 +8,7 @@ from tests.cli.plan_command import typed  # noqa: F401
 SHARDED = "--params 7B --hosts 2 --workers-per-host 4 --link 1gbit --step-seconds 4"
 
 
+@pytest.mark.ci_cells("3.9B", "4.5B")
 @pytest.mark.slow
 @pytest.mark.parametrize("size", ["3.9B", "4.5B", "70B"])
 def test_the_stream_fits_where_ddp_does_and_a_model_that_may_not_fit_is_named_first(typed, size):

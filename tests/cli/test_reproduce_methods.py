@@ -57,6 +57,7 @@ def test_in_a_folder_of_an_earlier_release_auto_stays_gossip(tmp_path):
     assert "Gossip (AccumAdamW on auto)" in reproduce(ARGUMENTS)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_auto_diloco_and_powersgd_train():
     variants = "allreduce,auto,diloco,powersgd(1)"

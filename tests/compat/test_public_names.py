@@ -10,7 +10,7 @@ from pkgutil import resolve_name
 import pytest
 
 import hf_decentral
-from tests.style.sources import ROOT
+from tests.sources import ROOT
 
 NAMES = {
     "AccumAdam",

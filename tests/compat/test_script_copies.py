@@ -6,7 +6,7 @@ import zipfile
 import pytest
 
 from tests.scripts import launches
-from tests.style.sources import ROOT
+from tests.sources import ROOT
 from tests.warm import PYTHON
 
 pytestmark = pytest.mark.processes

@@ -12,7 +12,7 @@ from transformers import GPT2Config, GPT2LMHeadModel
 import hf_decentral
 from tests.plugin.loops import accelerator
 from tests.processes import run
-from tests.style.sources import ROOT
+from tests.sources import ROOT
 
 BLOCKS = [
     textwrap.dedent(block).strip() for block in re.findall(r"::\n((?:\n|    .*\n)+)", hf_decentral.__doc__)

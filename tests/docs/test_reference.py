@@ -11,7 +11,7 @@ from hf_decentral.job.config.settings import NAMES
 from hf_decentral.launch.remote.agent.environment import DIGEST_FILE
 from hf_decentral.launch.settings import make_settings_environment
 from tests.manual import ROOT
-from tests.style.sources import INSIDE, TEXTS
+from tests.sources import INSIDE, TEXTS
 
 SCRIPT = runpy.run_path(str(ROOT / "docsite" / "write_reference.py"))
 

@@ -98,6 +98,7 @@ def test_windows_is_pointed_to_wsl2():
     assert done.stdout.split() == ["2"] * len(verbs) and done.stderr.count("WSL2") == len(verbs), done.stderr
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_a_macs_packages_are_listed_for_linux(tmp_path):
     site, on_linux = tmp_path / "site", 'linux-only>=1; sys_platform == "linux"'

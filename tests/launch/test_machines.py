@@ -204,6 +204,7 @@ def test_a_second_ctrl_c_ends_all_at_once(two):
     assert "Stopped at once" in first.output
 
 
+@pytest.mark.ci_cells("0")
 @pytest.mark.parametrize("victim", [0, 1])
 def test_a_killed_launcher_leaves_no_process(two, victim):
     launchers = start_waiting(two)

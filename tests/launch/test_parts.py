@@ -317,6 +317,7 @@ def test_an_error_is_shown_without_the_frames_that_run_the_script():
     assert ProcessExitInfo("worker 0", 1, start + runner + own).get_output_excerpt() == start + own
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_one_machine_runs_on_a_terminal_with_all_its_cores(tmp_path):
     (tmp_path / "train.py").write_text(

@@ -333,6 +333,7 @@ def test_a_torch_without_a_build_for_cuda_12_needs_a_new_driver():
         choose_builds("far", "2.16.0", "570.1, 8.9")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("editable", [False, True])
 def test_a_local_package_is_sent_as_it_is_installed(tmp_path, monkeypatch, editable):

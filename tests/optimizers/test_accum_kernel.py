@@ -239,6 +239,7 @@ def test_a_failure_to_compile_costs_one_line_and_no_weights(compiler, stance, re
     assert reason in line and "\n" not in line
 
 
+@pytest.mark.exhaustive
 @needs_compiler
 @pytest.mark.slow
 @pytest.mark.timeout(900)  # an empty compiler cache on busy cores

@@ -153,6 +153,7 @@ def test_averaging_methods(method, scale, dtype):
     assert measure_largest_move(optimizer, gradients) <= limit
 
 
+@pytest.mark.ci_cells("int4-*")
 @pytest.mark.slow
 @IN_CI
 @EVERY_GRADIENT
@@ -183,7 +184,8 @@ def start_training(horizon, gradients):
 def check_continuation(optimizer, state, gradients):
     """Check that a loaded state moves no weight far, although no further gradient arrives."""
     optimizer.load_state_dict(state)
-    convert_state_loaded_into_adam(optimizer)
+    if isinstance(optimizer, torch.optim.Adam):
+        convert_state_loaded_into_adam(optimizer)
     zeros = torch.zeros_like(gradients[:, 0])
     assert measure_largest_move(optimizer, zeros) <= SMALL_MULTIPLE * measure_stock_move(gradients)
 

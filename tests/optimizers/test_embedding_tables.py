@@ -61,6 +61,7 @@ def train_both(rank, folder):
     return results
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_accumadam_ends_near_the_stock_job(tmp_path):
     for (stock_loss, stock_move), (loss, move) in run(2, train_both, tmp_path):

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 import torch
+from accelerate.state import AcceleratorState
 from accelerate.utils import DistributedDataParallelKwargs, DistributedType
 from safetensors.torch import load_file
 from torch import nn
@@ -448,7 +449,8 @@ def test_attach_says_what_is_wrong(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     "kind", [DistributedType.DEEPSPEED, DistributedType.FSDP, DistributedType.MEGATRON_LM]
 )
-def test_accelerators_that_shard_are_refused(kind: DistributedType) -> None:
+def test_accelerators_that_shard_are_refused(kind: DistributedType, request) -> None:
+    request.addfinalizer(lambda: AcceleratorState._reset_state(reset_partial_state=True))
     accelerate = fake_sharding_accelerator(kind)
     with pytest.raises(LaunchError, match=kind.value):
         DecentralizedPlugin(topology="ring").attach(accelerate)

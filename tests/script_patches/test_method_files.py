@@ -21,7 +21,7 @@ def test_a_file_for_several_nodes_has_only_the_guides_setting(name):
     assert file["mpirun_config"] == {"decentral_method": "auto"}
 
 
-@pytest.mark.ci_cells("auto-*")
+@pytest.mark.exhaustive
 @needs_namespaces
 @pytest.mark.processes
 @pytest.mark.parametrize(

@@ -27,6 +27,7 @@ def start_host(name, port, output):
     return start(launcher, output.with_name(name), *flags, f"--output_dir={output}", **variables)
 
 
+@pytest.mark.exhaustive
 def test_the_remaining_host_continues_from_the_step_of_the_signal(tmp_path):
     output, port = tmp_path / "out", str(reserve_port())
     output.mkdir()

@@ -246,7 +246,7 @@ def test_rescued_shards_keep_their_horizon(tmp_path):
     writer.path.mkdir()
     files = fsdp_shards.write_shards(saved, {}, writer, rank=0, count=1)
     (writer.path / MANIFEST).write_text(json.dumps({SHARDS: files}))
-    fsdp_shards.load_shards(new, writer.path, "optimizer")
+    fsdp_shards.load_rescued_shards(new, writer.path, "optimizer")
     assert list_horizons(new.optimizer) == {"windows"}
 
 

@@ -27,7 +27,7 @@ from hf_decentral.utils.launched import FOLDER_VARIABLE
 from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.patch_list import check_patched_names, list_patches
 from tests.declarations import load_declarations
-from tests.style.sources import INSIDE, TEXTS, places
+from tests.sources import INSIDE, TEXTS, places
 from tests.trainer import runs
 from tests.versions import IS_OLD
 

@@ -74,6 +74,7 @@ def run_on_gpus(count, python, script, *arguments, timeout=240):
     )
 
 
+@pytest.mark.exhaustive
 def test_planted_faults_are_caught(python):
     ended = run_on_two_gpus(python, "faults.py")
     assert ended.stdout.count("caught 14 faults") == 2 and MARK in ended.stderr, ended.stderr

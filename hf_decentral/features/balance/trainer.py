@@ -7,7 +7,7 @@ placeholders, and the last one runs all of this worker's micro-batches.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from statistics import fmean
 from typing import Any, cast
 
@@ -17,6 +17,7 @@ from torch.utils.data import DataLoader
 from transformers import Trainer
 from transformers.trainer_utils import TrainOutput
 
+from hf_decentral.errors import ParameterError
 from hf_decentral.features.balance.balancer import BatchBalancer, TrainingScript, WeightedMicroBatch
 from hf_decentral.features.balance.known_loss import count_weights_outside_model, describe_loss
 from hf_decentral.features.balance.losses import SplitRule, count_labels
@@ -30,7 +31,6 @@ from hf_decentral.features.balance.plugin import (
     is_training_alone,
 )
 from hf_decentral.features.balance.reader import GlobalBatch, GlobalBatchReader
-from hf_decentral.features.balance.sharded_layers import explain_call_of_sharded_layer
 from hf_decentral.features.trl.samples import count_missing_tokens
 from hf_decentral.plugin.membership import Membership
 from hf_decentral.sync.gossip.clipping import shares_estimates
@@ -304,3 +304,18 @@ def _concatenate_inputs(batches: list[Mapping[str, Tensor]], names: tuple[str, .
     first = batches[0] if batches and isinstance(batches[0], Mapping) else {}
     names = tuple(name for name in names if isinstance(first.get(name), Tensor))
     return {name: torch.cat([batch[name].flatten() for batch in batches]) for name in names}
+
+
+@contextmanager
+def explain_call_of_sharded_layer() -> Iterator[None]:
+    """Return a context that explains torch's error for a layer whose weights FSDP2 has not gathered."""
+    try:
+        yield
+    except RuntimeError as error:
+        if "mixed torch.Tensor and DTensor" not in str(error):  # it has no class of its own
+            raise
+        raise ParameterError(
+            "the script used a layer or weight of the model while it was sharded",
+            "FSDP2 gathers weights only during the model's forward()",
+            "move that code into forward(), or train without FSDP2",
+        ) from error

@@ -423,7 +423,7 @@ class RunReport(Report):
         self._tally.reset()
         self._metrics_and_text = None
         self._tally.clock = None
-        self._tally.on_step = lambda: None
+        self._tally.on_step = None
         _unfinished_reports.pop(self, None)
         if not _unfinished_reports:
             atexit.unregister(_print_pending_reports_at_exit)

@@ -114,7 +114,7 @@ class StepStatistics:
 
     def __init__(self) -> None:
         self.clock: JobClock | None = None
-        self.on_step: Callable[[], None] = lambda: None
+        self.on_step: Callable[[], None] | None = None
         self.remote_workers: frozenset[int] | None = None
         self.ring_successor_is_remote = False
         self.passes = 1
@@ -226,7 +226,8 @@ class StepStatistics:
             self._first_optimizer_id = id(optimizer)
         if self._first_optimizer_id == id(optimizer):
             self._add_step_to_totals(time.perf_counter(), counters)
-            self.on_step()
+            if self.on_step:
+                self.on_step()
 
     def _add_step_to_totals(self, now: float, counters: TrafficCounters) -> None:
         previous_reading = self._last_reading

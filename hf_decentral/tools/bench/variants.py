@@ -26,7 +26,6 @@ from hf_decentral.sync.codecs.gradients.formats import (
 )
 from hf_decentral.sync.gossip import averaging
 from hf_decentral.sync.replicas.managed_ddp import mark_ddp_as_managed
-from hf_decentral.utils.files import advise_installing_extra
 
 if TYPE_CHECKING:
     import torch
@@ -232,8 +231,8 @@ def _build_decent_dp(inputs: VariantBuilderInputs) -> WrappedModelAndOptimizer:
     except ImportError as error:
         raise LaunchError(
             "decent_dp is not installed",
-            "the variants decent_dp:TOPOLOGY measure the paper's own package, which needs Python 3.13",
-            f"{advise_installing_extra('rivals')}, or leave them out; the others are measured",
+            "the variants decent_dp:TOPOLOGY measure the paper's own package",
+            "run `pip install --ignore-requires-python decent-dp loguru`, or leave them out",
         ) from error
     logger.disable("decent_dp")
     make = partial(AccumAdamW, lr=LEARNING_RATE, weight_decay=0.1) if inputs.accumadam else inputs.optimizer

@@ -99,7 +99,7 @@ def choose_on_links(rank, hosts, kinds):
     return [*choices, reducer._mean.averaging]
 
 
-@pytest.mark.ci_cells("hosts0-kinds0")
+@pytest.mark.exhaustive
 @pytest.mark.processes
 @pytest.mark.parametrize(("hosts", "kinds"), [((0, 1), ("fsdp", "group")), ((0, 0, 1, 1), ("ddp",))])
 def test_workers_agree_on_what_the_link_carries(hosts, kinds):

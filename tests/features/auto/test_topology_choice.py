@@ -191,6 +191,7 @@ def uninterrupted(tmp_path_factory: pytest.TempPathFactory) -> dict[str, tuple[P
     return {name: (folder, ends[name]) for name, folder in folders.items()}
 
 
+@pytest.mark.ci_cells("int4")
 @pytest.mark.parametrize("averaging", ["int4", "plain"])
 def test_a_resumed_run_is_bitwise_the_one_that_was_never_stopped(uninterrupted, averaging: str) -> None:
     folder, whole = uninterrupted[averaging]

@@ -395,9 +395,7 @@ def call(rank, function, folder):
     return function(folder)
 
 
-@pytest.mark.ci_cells(
-    "check_oracle", "check_different_numbers_of_backward_passes", "check_a_collective_on_either*"
-)
+@pytest.mark.ci_cells("check_oracle", "check_a_collective*")
 @pytest.mark.parametrize("check", [f for name, f in list(globals().items()) if name.startswith("check_")])
 def test_a_loop_on_equal_and_unequal_nodes(check, tmp_path):
     run(4, call, check, str(tmp_path / "saved"))

@@ -72,6 +72,7 @@ def _train_on_two_hosts(rank, folder):
     return *loops, trainer.train().metrics, "\n".join(record.getMessage() for record in log.buffer)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_the_gain_is_the_stock_jobs_fewest_bytes_over_the_link(tmp_path):
     (plain, gossip, trainer, said), *others = run(3, _train_on_two_hosts, str(tmp_path))

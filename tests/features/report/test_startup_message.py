@@ -68,6 +68,7 @@ def said(tmp_path_factory):
     return first
 
 
+@pytest.mark.exhaustive
 def test_many_further_steps_are_announced_and_marked_if_assumed(said):
     assert said["gpus"].endswith("expect about 1.6 times All-Reduce's steps for the same loss.")
     assert "expect at least 1.6 times" in said["auto"] and "expect about 1.4 times" in said["stream"]

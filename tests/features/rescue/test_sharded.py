@@ -44,6 +44,7 @@ for output in sys.argv[1:]:
 """
 
 
+@pytest.mark.exhaustive
 def test_a_replaced_machine_gets_the_shards_and_the_run_ends_as_if_undisturbed(tmp_path):
     with Machines(tmp_path) as two:
         two.write("train.py", SCRIPT)

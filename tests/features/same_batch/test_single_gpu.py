@@ -211,6 +211,7 @@ class TestTwoWorkers:
         assert "only on the first machine" in two.output and "ended a worker after train()" in two.output
 
 
+@pytest.mark.ci_cells("at the end", "on the first")
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("rest", "status"),

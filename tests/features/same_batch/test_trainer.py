@@ -162,6 +162,7 @@ def gossip(rank, folder, name):
     return train(make_trainer(folder, model, data, script, ours | {"topology": "complete", "order": "atc"}))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_gossip_keeps_the_rows_and_the_schedule(alone, tmp_path):
     names = "typical", "drop_last", "own loss", "no accumulation"
@@ -285,6 +286,7 @@ def start_with_trl(rank, folder):
     return ["Add --same-batch" in line for line in take_lines()]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_the_flag_is_suggested_for_dpo_and_not_for_grpo(tmp_path):
     pytest.importorskip("trl")

@@ -348,6 +348,7 @@ def _loop_alone(rank, root):
     return loop.state()
 
 
+@pytest.mark.exhaustive
 def test_loops_send_no_weights_resume_exactly_and_give_others_the_mean(tmp_path):
     replicas = run(2, _loops, str(tmp_path), timeout=240)[0]
     assert torch.equal(run(1, _loop_alone, str(tmp_path))[0], mean(replicas))

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import os
 import subprocess
+from dataclasses import fields
 from pathlib import Path
 from typing import Any
 
 import pytest
 import yaml
 
+from hf_decentral import DecentralizedTrainingArguments
 from hf_decentral.errors import SettingsError
 from hf_decentral.hook import launcher
 from hf_decentral.job.config import sources as config_sources
@@ -17,7 +19,7 @@ from hf_decentral.job.config.hosts import (
     assign_workers_to_hosts,
     parse_hosts,
 )
-from hf_decentral.job.config.settings import NAMES
+from hf_decentral.job.config.settings import FLAG_FIELDS, NAMES, SettingsKwargs
 from hf_decentral.job.config.sources import resolve_settings
 from hf_decentral.job.config.values import parse_averaging
 from hf_decentral.plugin.plugin import DecentralizedPlugin
@@ -247,3 +249,11 @@ def test_a_launched_script_finds_the_launchers_file(tmp_path: Path) -> None:
 def test_a_misspelt_gradient_format_suggests_the_one_with_its_bits(typed, meant):
     with pytest.raises(SettingsError, match=rf"(?s){typed}.*'{meant}'\?"):
         parse_averaging("averaging", typed)
+
+
+def test_every_front_end_takes_every_setting():
+    assert {"topology", *SettingsKwargs.__annotations__} == set(NAMES)
+    flags = {field.name: field for field in fields(DecentralizedTrainingArguments)}
+    assert all(
+        flags[field].default is None and flags[field].metadata["help"] for field in FLAG_FIELDS.values()
+    )

@@ -5,6 +5,8 @@ import signal
 import subprocess
 import sys
 
+import pytest
+
 from hf_decentral.launch.job import control
 from hf_decentral.launch.remote.agent.records import StoredRun, take_lock
 from hf_decentral.launch.remote.launch_folder import Launch, LaunchFolder
@@ -15,6 +17,7 @@ from tests.launch.rig import wait_until
 pytestmark = MARKS
 
 
+@pytest.mark.exhaustive
 def test_logs_follows_a_run_from_its_setup_beyond_the_end_of_its_launcher(project, tmp_path, monkeypatch):
     carry_out, shown, followers = MachineSetup.carry_out, tmp_path / "shown", []
 

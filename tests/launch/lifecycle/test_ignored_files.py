@@ -64,6 +64,7 @@ def test_nothing_is_copied_if_git_gives_no_answer(folder, monkeypatch, problem):
         WorkingFolder()
 
 
+@pytest.mark.exhaustive
 def test_the_plan_lists_what_stays_and_a_deleted_or_changed_file_leaves_no_old_copy(project, machine):
     write(project.path / ".gitignore", "secrets.py\ncorpus/\n*.jsonl\n*.pt")
     for name in ("secrets.py", "corpus/a.txt", "corpus/b.txt", "shard.txt", "large.bin"):

@@ -57,6 +57,7 @@ def save_model(run):
     run.torch_save("best.pt", f"weights of {run.id}")
 
 
+@pytest.mark.ci_cells("True")
 @pytest.mark.processes
 @pytest.mark.parametrize("is_disk_gone", [False, True])
 def test_a_later_launch_does_not_settle_a_doubt_but_forget_does(project, is_disk_gone):

@@ -27,6 +27,7 @@ def save_checkpoints(run, *steps, **rotation):
         run.save_checkpoint(step, f"step {step}", **rotation)
 
 
+@pytest.mark.ci_cells("2")
 @pytest.mark.parametrize("keep", [None, 2])
 def test_freeing_the_rented_disk_deletes_no_local_checkpoint(project, keep):
     save_checkpoints(run := project.start(), 2, 4, keep=keep)

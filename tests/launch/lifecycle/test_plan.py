@@ -24,6 +24,7 @@ def train(project, output, *arguments):
     assert project.launch(*arguments, script=save).status == 0
 
 
+@pytest.mark.ci_cells("runs/a-*")
 @pytest.mark.parametrize(
     ("command", "sent"), [("runs/a", ["a"]), ("--output_dir=runs/new", []), ("runs/new", ["b"])]
 )

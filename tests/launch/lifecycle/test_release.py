@@ -30,6 +30,7 @@ def test_a_finished_run_releases_its_machine_and_clean_keeps_what_is_only_there(
     assert sorted(path.name for path in machine.home.glob("tune/[!.]*")) == ["data.jsonl", "out"]
 
 
+@pytest.mark.ci_cells("True")
 @pytest.mark.parametrize("trains_here", [False, True])
 def test_a_run_in_another_folder_keeps_the_machine(project, machine, trains_here):
     other = Project(project.path.with_name("other"), machine)
@@ -142,6 +143,7 @@ def test_an_edit_of_the_data_after_an_unseen_end_holds_on_finish_back(project):
     assert project.read("out/model.safetensors") == "model"
 
 
+@pytest.mark.ci_cells("1")
 @pytest.mark.parametrize("status", [0, 1])
 def test_on_idle_is_repeated_and_shown_while_the_machine_still_runs(project, machine, status):
     def count_shown_attempts():

@@ -8,6 +8,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from accelerate.state import AcceleratorState
 from accelerate.utils import DistributedType
 from torch import Tensor, nn
 
@@ -71,7 +72,8 @@ def test_what_is_sent_must_suit_both() -> None:
         resolve_settings({"topology": "then(allreduce, 5, ring)"})
 
 
-def test_what_does_not_go_together_is_refused_before_training() -> None:
+def test_what_does_not_go_together_is_refused_before_training(request) -> None:
+    request.addfinalizer(lambda: AcceleratorState._reset_state(reset_partial_state=True))
     sparse = nn.Sequential(nn.Linear(1, 1), nn.Embedding(3, 2, sparse=True))
     with pytest.raises(ParameterError, match=r"'1'.*sparse"):
         QuantizedAllReduce.prepare_ddp_model(Mock(), SimpleNamespace(module=sparse))

@@ -274,6 +274,7 @@ def abandoned(rank, code):
     return error.value.workers
 
 
+@pytest.mark.ci_cells("int4")
 def test_a_lost_worker_is_named(code):
     survivor = outcomes(2, abandoned, code)[0]
     assert survivor.value == (1,), survivor.error

@@ -42,6 +42,7 @@ def test_every_row_and_column_keeps_its_precision_and_zeros_stay(bits, error):
         assert (residual.norm(dim=others) / x.norm(dim=others)).max() < error
 
 
+@pytest.mark.exhaustive
 @pytest.mark.needs("g++")  # for torch.compile
 @pytest.mark.timeout(900)  # an empty compiler cache on busy cores
 @pytest.mark.slow

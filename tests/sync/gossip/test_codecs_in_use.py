@@ -65,6 +65,7 @@ def one_worker(worker: int) -> dict[tuple[str, str], list[Tensor]]:
     return values
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_processes_equal_the_simulator_to_the_last_bit() -> None:
     there = run(WORKERS, one_worker)

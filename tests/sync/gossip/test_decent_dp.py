@@ -11,7 +11,7 @@ from hf_decentral.rounds import Round
 from hf_decentral.topology import Topology, build
 from tests.processes import run
 
-pytestmark = [pytest.mark.processes, pytest.mark.python313]
+pytestmark = pytest.mark.processes
 
 WORKERS, STEPS = 4, 9
 SETTINGS = {"lr": 0.05, "betas": (0.9, 0.98), "weight_decay": 0.1}

@@ -140,6 +140,7 @@ EVENTS = {
 }
 
 
+@pytest.mark.ci_cells("nothing")
 @pytest.mark.slow
 @pytest.mark.parametrize("event", EVENTS)
 def test_no_progress_is_lost(event):

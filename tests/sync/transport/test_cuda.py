@@ -263,6 +263,7 @@ def check_cuda_tensors_over_gloo_are_refused_on_every_worker(workers):
     assert all("--ddp_backend gloo" in results["gloo"] for results in workers)
 
 
+@pytest.mark.exhaustive
 def test_streams_of_four_workers():
     """One test for all checks: lanes that shared them would each repeat the launch."""
     workers = run(4, everything, timeout=280)

@@ -217,6 +217,7 @@ def train(worker: int, phase: int, what: str) -> tuple[tuple[int, ...], str]:
     return (), ""
 
 
+@pytest.mark.ci_cells("2-*")
 @pytest.mark.processes
 @pytest.mark.parametrize("what", ["kill", "slow"])
 @pytest.mark.parametrize("phase", [1, 2, 3])

@@ -58,7 +58,7 @@ def test_on_shaped_hosts_without_the_rival(tmp_path: Path):
     assert 1.04 < ours["sent_bytes"] / result["parameter_bytes"] < 1.15
     assert ours["extra_memory_bytes"] is not None
     assert all(case["waited_seconds"] >= 0 for case in result["cases"])
-    assert "pip install '.[rivals]'" in result["left_out"]["decent_dp:complete"]
+    assert "--ignore-requires-python decent-dp" in result["left_out"]["decent_dp:complete"]
     assert "left out: decent_dp:complete" in output and "one_peer_exponential" in output
     assert not [name for name in os.listdir(tmp_path) if ".part" in name]
 
@@ -73,7 +73,6 @@ def test_time_only_reports_no_memory(tmp_path: Path):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.python313
 @pytest.mark.processes
 def test_on_loopback_with_everything(tmp_path: Path):
     words = [*VERB, "--hosts", "2", "--workers_per_host", "1", "--model", "gpt2-nano", "--block_size", "8"]
@@ -192,7 +191,6 @@ def test_help_explains_the_flags():
 
 
 @pytest.mark.exhaustive
-@pytest.mark.python313
 @pytest.mark.processes
 def test_accumadam_is_compared_with_adamw_and_the_rival(tmp_path: Path):
     variants = "decent_dp:complete,complete,complete+unfused"

@@ -53,7 +53,7 @@ def calibrate(folder):
     return subprocess.run([*launcher, *words], cwd=folder, capture_output=True, text=True)
 
 
-@pytest.mark.ci_cells("accelerate")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("script", [LOOP, TRAINER], ids=["accelerate", "trainer"])
 def test_it_writes_the_cluster_file_and_no_checkpoint(script, tmp_path):
     (tmp_path / "train.py").write_text(MODEL + script + "sys.exit('not stopped')")

@@ -238,6 +238,7 @@ def read_results(folder):
     return {row["method"]: row for row in json.loads(path.read_text())["methods"]}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 @pytest.mark.needs("root", "iproute2")
 def test_a_trainer_on_emulated_nodes_gets_the_same_batches_and_ctrl_c_keeps_its_rows(tmp_path):
@@ -257,7 +258,6 @@ def test_a_trainer_on_emulated_nodes_gets_the_same_batches_and_ctrl_c_keeps_its_
     assert 4 * 64 * 64 < rows["stock"]["sent_bytes"] > 2 * rows["int4"]["sent_bytes"]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_a_loop_on_two_nodes_runs_to_its_end_and_a_failing_method_gets_a_row(tmp_path):
     failing = "if os.environ.get('DECENTRAL_AVERAGING') == 'int8' and os.environ['RANK'] == '1': 1 / 0\n"

@@ -42,7 +42,6 @@ def benched(
     )
 
 
-@pytest.mark.python313
 @pytest.mark.parametrize("keep", [True, False], ids=["kept", "built for each block"])
 def test_blocks_of_two_workers(keep: bool):
     for worker, (samples, notes, left_out, saved) in enumerate(run(2, benched, 2, keep)):

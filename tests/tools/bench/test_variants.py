@@ -86,7 +86,6 @@ def trained(rank: int, names: tuple[str, ...], each: int = 1) -> dict[str, list[
 
 @pytest.mark.exhaustive
 @pytest.mark.processes
-@pytest.mark.python313
 def test_every_variant_trains_and_keeps_what_it_promises():
     names = (*RIVALS, *OURS, *DECENT)
     first, second = run(2, trained, names)

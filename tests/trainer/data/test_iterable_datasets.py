@@ -109,6 +109,7 @@ def _read(rank: int, folder: str, shards: int, dispatch: bool, steps: int, **cha
     return results
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("shards", "workers", "steps"), [(2, 3, 4), (3, 2, 8)])
 def test_no_row_is_lost_where_shards_are_no_multiple_of_the_workers(
     tmp_path: Path, shards: int, workers: int, steps: int
@@ -132,6 +133,7 @@ def _save_each_epoch(rank: int, folder: str) -> list[int]:
     return _read(rank, f"{folder}/read", 2, False, 3, gradient_accumulation_steps=3, save_strategy="epoch")
 
 
+@pytest.mark.exhaustive
 def test_a_save_at_the_end_of_an_epoch_leaves_out_no_row(tmp_path: Path) -> None:
     """An epoch has five batches for each worker, and a step takes three."""
     first, second = run(2, _save_each_epoch, str(tmp_path))

@@ -32,7 +32,7 @@ def continue_on_one_machine(rank, folder, gpus):
         assert trainer.train(f"{folder}/checkpoint-{TRIAL_STEPS + 3}").global_step == RUN["max_steps"]
 
 
-@pytest.mark.ci_cells("2")
+@pytest.mark.exhaustive
 @pytest.mark.processes
 @pytest.mark.parametrize("gpus", [1, 2])
 def test_a_run_that_chose_bf16_resumes_exactly_and_on_one_machine(tmp_path, gpus):

@@ -46,6 +46,7 @@ def _same(whole: dict[str, Any], again: dict[str, Any], at: int) -> bool:
     return len(before) == len(again["seen"]) and all(map(torch.equal, before, again["seen"]))
 
 
+@pytest.mark.exhaustive
 def test_it_chooses_tells_and_resumes_bit_for_bit(tmp_path: Path) -> None:
     whole = run(2, _seen, str(tmp_path / "whole"), None, "ring")
     for r in whole:

@@ -131,6 +131,7 @@ def _share_means(rank: int, folder: str) -> None:
         assert bias.eq(4.0).all() and _count_means(whole) - before == 2
 
 
+@pytest.mark.exhaustive
 def test_a_steps_evaluation_checkpoint_and_end_share_one_mean(tmp_path: Path) -> None:
     run(2, _share_means, str(tmp_path))
 

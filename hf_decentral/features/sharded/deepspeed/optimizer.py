@@ -51,7 +51,7 @@ class ZeroOptimizer(Optimizer):
         self._buffers = partition.buffers
         self._slices = slices
         self.flat_optimizer: Optimizer = self._zero.optimizer
-        self.before_step: Callable[[], None] = lambda: None
+        self.before_step: Callable[[], None] | None = None
         self.average_gradients: Callable[[], None] | None = None
         super().__init__([shard.param for shard, _ in partition.list_masters()], {})
         self._follow_param_groups()
@@ -90,7 +90,8 @@ class ZeroOptimizer(Optimizer):
 
     def _step_with_hooks(self, closure: None = None) -> None:
         with self._slices.watch_step():
-            self.before_step()
+            if self.before_step:
+                self.before_step()
             if self.average_gradients:
                 self.average_gradients()
             self.step()

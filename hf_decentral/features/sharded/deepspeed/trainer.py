@@ -32,7 +32,7 @@ class ZeroTrainerPatches:
         before_optimizer_step: what gossip does before the step, which DeepSpeed takes inside backward.
     """
 
-    def __init__(self, trainer: Any, before_optimizer_step: Callable[[], None]) -> None:
+    def __init__(self, trainer: Any, before_optimizer_step: Callable[[], None] | None) -> None:
         self._trainer = trainer
         self._before_optimizer_step = before_optimizer_step
 

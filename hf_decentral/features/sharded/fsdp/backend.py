@@ -14,13 +14,13 @@ from torch._compile import _disable_dynamo
 from torch.distributed.fsdp import CPUOffloadPolicy
 from torch.optim import Optimizer
 
-from hf_decentral.features.balance.sharded_layers import ShardedUsageCheck
 from hf_decentral.features.sharded import node_memory
 from hf_decentral.features.sharded.fsdp import mesh
 from hf_decentral.features.sharded.fsdp.conversion import was_fsdp1
 from hf_decentral.features.sharded.fsdp.files import FsdpFiles
 from hf_decentral.features.sharded.fsdp.preparation import Fsdp1Preparation
 from hf_decentral.features.sharded.fsdp.unused import UnusedParameters
+from hf_decentral.features.sharded.fsdp.usage_check import ShardedUsageCheck
 from hf_decentral.features.sharded.start import replace_fsdp_broadcast
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.plugin.backend import BETWEEN, INSIDE, NodeBackend

@@ -19,12 +19,12 @@ from accelerate import Accelerator
 from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
 
-from hf_decentral.features.balance.sharded_layers import (
+from hf_decentral.features.sharded.fsdp.conversion import was_fsdp1
+from hf_decentral.features.sharded.fsdp.usage_check import (
     check_same_parameters,
     list_fsdp_groups,
     list_gathered_parameters,
 )
-from hf_decentral.features.sharded.fsdp.conversion import was_fsdp1
 from hf_decentral.plugin.backend import INSIDE
 from hf_decentral.sync.handlers.base import CurrentHandler, SyncHandler
 from hf_decentral.sync.replicas.listeners import add_backward_listener, find_parameters_in_graph

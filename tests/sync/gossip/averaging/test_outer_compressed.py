@@ -179,6 +179,7 @@ def _resumed_in_trainer(rank, folder):
     return results
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_the_trainer_resumes_bitwise(tmp_path):
     for results in run(2, _resumed_in_trainer, str(tmp_path)):

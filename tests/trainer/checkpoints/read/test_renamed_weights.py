@@ -32,8 +32,8 @@ def resume_and_load_best(rank, folder, options):
     return whole, resumed, train(folder, load_best_model_at_end=True, **best, **options)
 
 
+@pytest.mark.ci_cells("mixtral-auto")
 @pytest.mark.processes
-@pytest.mark.ci_cells("mixtral-auto", "pythia-gossip")
 @pytest.mark.parametrize("method", METHODS)
 @pytest.mark.parametrize("name", CONFIGS)
 def test_a_resume_and_the_best_model_get_every_weight(tmp_path, name, method):

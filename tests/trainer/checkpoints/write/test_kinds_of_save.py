@@ -72,6 +72,7 @@ def results(tmp_path_factory):
     return run_cases(2, save_and_resume, cases)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", KINDS)
 def test_files_manifest_and_gathers(results, name):
     assert results[name] == [KINDS[name][2:]] * 2

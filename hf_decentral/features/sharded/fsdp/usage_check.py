@@ -1,13 +1,9 @@
-"""Raise clear errors for what a script for one GPU may do, but FSDP2 cannot.
-
-That is using other parameters on each process, or calling a layer outside the model's ``forward``.
-"""
+"""Raise a clear error where processes use different parameters, which FSDP2 cannot reduce."""
 
 from __future__ import annotations
 
 import zlib
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
 from typing import Any
 
 from torch import Tensor, nn
@@ -58,21 +54,6 @@ def check_same_parameters(
         "under FSDP2 all workers must use the same parameters",
         f"use them for every batch, if need be with a weight of zero; or {alternative}",
     )
-
-
-@contextmanager
-def explain_call_of_sharded_layer() -> Iterator[None]:
-    """Return a context that explains torch's error for a layer whose weights FSDP2 has not gathered."""
-    try:
-        yield
-    except RuntimeError as error:
-        if "mixed torch.Tensor and DTensor" not in str(error):  # it has no class of its own
-            raise
-        raise ParameterError(
-            "the script used a layer or weight of the model while it was sharded",
-            "FSDP2 gathers weights only during the model's forward()",
-            "move that code into forward(), or train without FSDP2",
-        ) from error
 
 
 def list_fsdp_groups(model: nn.Module) -> list[Any]:

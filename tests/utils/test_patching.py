@@ -38,7 +38,7 @@ from tests.features.elastic import hosts
 from tests.features.sharded.fsdp import jobs
 from tests.plugin import loops
 from tests.processes import run
-from tests.style.sources import INSIDE, places
+from tests.sources import INSIDE, places
 from tests.trainer import runs
 
 # These take the place of the class's method, so no patch of it can run.

@@ -1,7 +1,6 @@
-"""The few places that inspect the interpreter, and the checks that speak up when their reading fails."""
+"""Code that inspects the interpreter speaks up when its reading fails."""
 
 import gc
-import re
 from types import FunctionType
 from unittest.mock import patch
 
@@ -16,28 +15,6 @@ from hf_decentral.script_patches import rendezvous
 from hf_decentral.sync.allreduce.look_ahead import LookAhead
 from hf_decentral.utils.log import warn_once
 from tests.processes import run
-from tests.style.sources import INSIDE, PACKAGE, TEXTS
-
-INSPECTING = re.compile(
-    r"\b(_getframe|_current_frames|currentframe|inspect\.(?:stack|trace)|getouterframes|(?:walk|extract)_(?:stack|tb)"
-    r"|(?:tb|gi)_frame|f_locals|f_lineno|getsource\w*|linecache|co_code|co_names|get_instructions"
-    r"|get_objects|get_referrers|get_referents|getrefcount)\b"
-)
-# Add none: use what a library promises, or let the user declare it.
-REMAINING = {
-    "sync/allreduce/hooks.py": "_getframe f_locals",  # FSDP2's gradients; raises if they are not there
-    "sync/replicas/steps.py": "_getframe _getframe _getframe f_locals",
-    "plugin/followers.py": "get_objects",
-    "sync/replicas/call_site.py": "_getframe walk_stack",
-    "tools/simulator/base.py": "co_code co_names",  # a function's fingerprint, which is only compared
-}
-
-
-def test_no_new_place_reads_frames_bytecode_source_or_live_objects():
-    for path in INSIDE:
-        found = INSPECTING.findall(TEXTS[path])
-        allowed = REMAINING.get(path.relative_to(PACKAGE).as_posix(), "").split()
-        assert not [word for word in found if found.count(word) > allowed.count(word)], path
 
 
 @pytest.fixture
