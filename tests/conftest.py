@@ -26,7 +26,7 @@ pytest.register_assert_rewrite(
     "tests.launch.listeners",
     "tests.launch.rescue",
     "tests.features.report.loops",
-    "tests.trainer.evaluation.evaluation_cases",
+    "tests.features.evaluation.evaluation_cases",
     "tests.trainer.sharded_runs",
     "tests.trainer.signals",
 )

@@ -106,7 +106,7 @@ def install_parts(trainer: PluginTrainer, batches: BatchLockstep, saver: Trainer
 # This is no override, since Unsloth and axolotl read the method's source and replace it in the class.
 @wraps_method(TrainerLayer.LOCKSTEP, "evaluation_loop")
 def _run_evaluation_loop(trainer: PluginTrainer, original: Method, /, *args: Any, **kwargs: Any) -> Any:
-    from hf_decentral.trainer.evaluation.loop import run_evaluation_loop
+    from hf_decentral.features.evaluation.loop import run_evaluation_loop
 
     return run_evaluation_loop(trainer, original, *args, **kwargs)
 

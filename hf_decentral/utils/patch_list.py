@@ -151,7 +151,7 @@ PATCHES = {
         Patch("trainer", "get_optimizer_cls_and_kwargs create_optimizer _evaluate", _PLUGINS, "raise"),
         Patch("trainer", "set_initial_training_values _get_dataloader", _UNEVEN, "raise"),
         Patch("trainer", "_get_num_items_in_batch prediction_step", _LATENCY, "raise"),
-        Patch("trainer.evaluation", "_prepare_input", _LATENCY, "raise"),
+        Patch("features.evaluation", "_prepare_input", _LATENCY, "raise"),
         Patch("trainer", "_save _save_checkpoint _save_optimizer_and_scheduler", _DISKS, "raise"),
         Patch("trainer", "_load_from_checkpoint _load_optimizer_and_scheduler _load_scaler", _DISKS, "raise"),
         Patch("trainer", "_save_rng_state _load_rng_state", _DISKS, "raise"),

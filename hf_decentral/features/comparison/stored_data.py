@@ -14,8 +14,8 @@ from hf_decentral.features.comparison.fingerprint import (
     hash_loaded_samples,
 )
 from hf_decentral.features.comparison.machines import is_dealt
+from hf_decentral.features.evaluation.limits import MixedSamplesError
 from hf_decentral.job.checkpoint.disks import Gather
-from hf_decentral.trainer.evaluation.limits import MixedSamplesError
 
 
 def describe_samples(loader: object) -> Fingerprints:

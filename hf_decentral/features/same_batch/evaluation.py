@@ -14,6 +14,8 @@ from typing import Any
 from accelerate import Accelerator
 from accelerate.utils import recursively_apply
 
+from hf_decentral.features.evaluation import limits
+from hf_decentral.features.evaluation.rounds import Pacer, agree_on_metrics
 from hf_decentral.features.same_batch.shared_passes import SharedPasses, announce_repeated_passes
 from hf_decentral.features.same_batch.unsharded import UnshardedLoader, unshard_loader
 from hf_decentral.features.trl import table as trl_table
@@ -21,8 +23,6 @@ from hf_decentral.sync.replicas.machines import get_machine
 from hf_decentral.sync.replicas.parameters import find_fsdp_modules, reshard_fsdp_modules
 from hf_decentral.sync.transport.interception import watch_collectives
 from hf_decentral.trainer import data
-from hf_decentral.trainer.evaluation import limits
-from hf_decentral.trainer.evaluation.rounds import Pacer, agree_on_metrics
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.upstream import is_method_defined_in
 from hf_decentral.utils.combinations import SAME_BATCH

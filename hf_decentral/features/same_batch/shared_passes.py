@@ -21,12 +21,12 @@ from torch import Tensor
 
 from hf_decentral.features.comparison import stored_data
 from hf_decentral.features.comparison.fingerprint import compute_rows_checksum
+from hf_decentral.features.evaluation import rounds
+from hf_decentral.features.evaluation.plan import Costs, Delivery, Plan, assign_batches
 from hf_decentral.features.same_batch.unsharded import UnshardedLoader
 from hf_decentral.features.trl.table import TOKENS
 from hf_decentral.sync.transport.interception import PassInterrupted, count_backend_calls, watch_collectives
 from hf_decentral.sync.transport.stopwatch import read_clock_after_device_sync
-from hf_decentral.trainer.evaluation import rounds
-from hf_decentral.trainer.evaluation.plan import Costs, Delivery, Plan, assign_batches
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.utils.combinations import SAME_BATCH
 from hf_decentral.utils.launched import read_launch_info

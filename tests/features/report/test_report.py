@@ -22,6 +22,7 @@ from transformers import TrainerCallback
 from hf_decentral import AccumAdamW
 from hf_decentral.errors import MismatchError
 from hf_decentral.features.elastic.plugin import ElasticRunReport
+from hf_decentral.features.evaluation.limits import Freedom, Limit
 from hf_decentral.features.report import run_record
 from hf_decentral.features.report.final_report import format_report
 from hf_decentral.features.report.gain import Gain
@@ -38,7 +39,6 @@ from hf_decentral.sync.handlers.config import SyncConfig
 from hf_decentral.sync.handlers.tally import HostFaultCounts, TrainingTotals
 from hf_decentral.sync.transport.collectives import WorkerPosition
 from hf_decentral.sync.transport.link_test import LinkBandwidth
-from hf_decentral.trainer.evaluation.limits import Freedom, Limit
 from hf_decentral.utils.launched import LaunchInfo
 from hf_decentral.utils.log import print_notice_once, print_status
 from tests.features.report.loops import Loop, listen

@@ -15,18 +15,18 @@ from datasets import Dataset
 from torch.utils.data import DataLoader
 
 from hf_decentral import trainer as ours
+from hf_decentral.features.evaluation import rounds
+from hf_decentral.features.evaluation.plan import make_plan
 from hf_decentral.features.same_batch.shared_passes import SharedPasses
-from hf_decentral.trainer.evaluation import rounds
-from hf_decentral.trainer.evaluation.plan import make_plan
 from hf_decentral.utils.log import warn_once
 from tests import processes
 from tests.cells import mark_exhaustive, select_cases
 from tests.features.balance.fallbacks import record_fallback_warnings
 from tests.features.balance.tiny_models import build
+from tests.features.evaluation import evaluation_cases as ddp
 from tests.features.trl import trainers as trl_trainers
 from tests.sharding import take_processors_for_accelerators
 from tests.trainer import runs
-from tests.trainer.evaluation import evaluation_cases as ddp
 from tests.versions import needs_fsdp_on_cpus
 
 pytestmark = [pytest.mark.processes, pytest.mark.exhaustive]

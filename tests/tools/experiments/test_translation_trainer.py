@@ -7,10 +7,10 @@ import pytest
 import torch
 from transformers import DataCollatorForSeq2Seq, Trainer
 
+from hf_decentral.features.evaluation.limits import explain_side_effects
 from hf_decentral.tools.experiments import parse_flags_and_recipe
 from hf_decentral.tools.text import build_transformer, load_or_train_joint_bpe, load_pairs, tokenize_pairs
 from hf_decentral.trainer import bucket_views
-from hf_decentral.trainer.evaluation.limits import explain_side_effects
 from tests.scripts.launches import script
 
 SCRIPT = script("finetune_translation")

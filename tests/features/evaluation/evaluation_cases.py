@@ -9,7 +9,7 @@ from torch.distributed import _functional_collectives as functional_collectives
 from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import IterableDataset
 
-from hf_decentral.trainer.evaluation.plan import Costs
+from hf_decentral.features.evaluation.plan import Costs
 from tests.trainer.runs import VOCABULARY, Rows, model, settings
 
 WORKERS, ROWS, ROUNDS = 3, 27, 5  # the last round has a full, a half and a repeated batch

@@ -15,14 +15,14 @@ import torch
 from accelerate.utils import recursively_apply, send_to_device
 from torch import Tensor
 
+from hf_decentral.features.evaluation.limits import KEEPS_RESULTS, Freedom, Limit, leaves_labels_unchanged
+from hf_decentral.features.evaluation.plan import Costs, Delivery, Plan, make_plan
 from hf_decentral.job.checkpoint.disks import Gather
 from hf_decentral.sync.replicas.handshake import check_same_on_all_workers
 from hf_decentral.sync.transport.interception import PassInterrupted, count_backend_calls, watch_collectives
 from hf_decentral.sync.transport.link_test import measure_link_bandwidth, ring_all_reduce_mean_
 from hf_decentral.sync.transport.processes import get_comm_device
 from hf_decentral.sync.transport.stopwatch import read_clock_after_device_sync
-from hf_decentral.trainer.evaluation.limits import KEEPS_RESULTS, Freedom, Limit, leaves_labels_unchanged
-from hf_decentral.trainer.evaluation.plan import Costs, Delivery, Plan, make_plan
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.utils.patching import temporarily_set_attributes

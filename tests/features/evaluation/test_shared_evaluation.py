@@ -13,14 +13,13 @@ from datasets import Dataset
 from tokenizers.pre_tokenizers import WhitespaceSplit
 
 from hf_decentral import trainer as ours
-from hf_decentral.trainer.evaluation import limits as known_evaluation
-from hf_decentral.trainer.evaluation import rounds as evaluation_rounds
-from hf_decentral.trainer.evaluation.plan import Costs, Delivery, make_plan
+from hf_decentral.features.evaluation import limits as known_evaluation
+from hf_decentral.features.evaluation import rounds as evaluation_rounds
+from hf_decentral.features.evaluation.plan import Costs, Delivery, make_plan
 from hf_decentral.trainer.trainers import DecentralizedTrainerMixin
 from tests.cells import mark_exhaustive, select_cases
 from tests.features.balance.tiny_models import build, make_tokenizer, trl
-from tests.processes import run, run_cases
-from tests.trainer.evaluation.evaluation_cases import (
+from tests.features.evaluation.evaluation_cases import (
     CASES,
     CONDITIONS,
     MOVABLE,
@@ -32,6 +31,7 @@ from tests.trainer.evaluation.evaluation_cases import (
     _predict,
     list_rows,
 )
+from tests.processes import run, run_cases
 from tests.trainer.runs import settings
 
 TRL = ("SFT", "DPO")

@@ -19,9 +19,7 @@ from accelerate.utils import honor_type
 from torch import Tensor
 
 from hf_decentral import features
-from hf_decentral.sync.replicas.machines import get_machine
-from hf_decentral.trainer import data
-from hf_decentral.trainer.evaluation.limits import (
+from hf_decentral.features.evaluation.limits import (
     Freedom,
     Limit,
     MixedSamplesError,
@@ -29,7 +27,7 @@ from hf_decentral.trainer.evaluation.limits import (
     describe_replica,
     find_evaluation_limit,
 )
-from hf_decentral.trainer.evaluation.rounds import (
+from hf_decentral.features.evaluation.rounds import (
     PADDING,
     Result,
     SharedRounds,
@@ -37,6 +35,8 @@ from hf_decentral.trainer.evaluation.rounds import (
     get_main_input,
     list_leaves,
 )
+from hf_decentral.sync.replicas.machines import get_machine
+from hf_decentral.trainer import data
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.upstream import STOCK, is_defined_in, is_method_defined_in
 from hf_decentral.utils.patching import temporarily_set_attributes
