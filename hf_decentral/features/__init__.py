@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from hf_decentral.features.comparison.trainer import compare_trainers
     from hf_decentral.features.elastic.plugin import make_elastic_lifecycle
     from hf_decentral.features.elastic.trainer import ElasticTrainerPatches
+    from hf_decentral.features.evaluation.loop import evaluate_in_rounds
     from hf_decentral.features.nodes.checkpoints import add_common_state, drop_common_state, join_replicas
     from hf_decentral.features.nodes.handler import NodeGossipHandler
     from hf_decentral.features.nodes.synchronizer import NodeSynchronizer
@@ -82,6 +83,8 @@ _TABLE = {
     "compare_trainers": "comparison.trainer",
     "check_shares_fit_together": "comparison.stored_data",
     "describe_samples": "comparison.stored_data",
+    # A Trainer's evaluation on several processes.
+    "evaluate_in_rounds": "evaluation.loop",
     # Gossip between nodes of several processes.
     "NodeGossipHandler": "nodes.handler",
     "NodeSynchronizer": "nodes.synchronizer",

@@ -2,9 +2,7 @@
 
 Imports point down this list::
 
-    elastic/      continues training when a machine fails
-    balance/      decides which worker computes which samples
     checkpoint/   saves and loads checkpoints across machines
-    planner/      predicts step times, and chooses a method
+    planner/      predicts step times, for ``hf-decentral plan``; no part of the core
     config/       resolves the settings from their sources
 """

@@ -7,6 +7,5 @@ Imports point down this list, and the two engines do not import each other::
     gossip/       the engine that averages weights with neighbours
     replicas/     a worker's parameters, and checks that the workers agree
     transport/    moves tensors between workers
-    chooser/      step ratios, and the ranking of methods by their time to a loss
     codecs/       compresses tensors
 """

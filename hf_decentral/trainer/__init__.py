@@ -5,18 +5,15 @@ The main modules::
     trainers.py          the Trainers, whose overrides call the modules below
     arguments.py         their arguments
     plugin_setup.py      attaches a plugin to a Trainer's Accelerator
-    features.py          lists the features that a run installs, and when
+    parts.py             lists the parts and features that a run installs, and when
     lifecycle.py         surrounds ``train()``, prepares the first step and finishes after the last
     optimizer.py         gives ``--optim accumadam`` the Trainer's optimizer arguments
     batches.py           makes all workers take the same steps (data.py, iterable_datasets.py)
     step_end.py          logs, evaluates, saves and stops on all workers together (lockstep.py)
     averaged_weights.py  evaluates and saves the workers' average (consensus.py)
+    evaluation.py        keeps metrics independent of the number of workers
     stream.py            fits streamed gossip around the steps
-    balance.py           attaches ``features/balance/`` (same_batch.py, compared_workers.py)
-    elastic.py           attaches ``features/elastic/``
     checkpoints/         saves and resumes
-    evaluation/          evaluates with few exchanges
-    trl/                 adapts TRL's trainers
 """
 
 from __future__ import annotations

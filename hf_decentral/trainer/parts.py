@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 from hf_decentral import features
 from hf_decentral.job.config.values import EQUAL
@@ -19,6 +19,7 @@ from hf_decentral.trainer.checkpoints.read.loader import CheckpointLoader
 from hf_decentral.trainer.checkpoints.read.resumed_step import ResumedStep
 from hf_decentral.trainer.checkpoints.write.triggers import SaveTriggers
 from hf_decentral.trainer.checkpoints.write.writer import TrainerCheckpoints
+from hf_decentral.trainer.evaluation import run_evaluation_loop
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.lockstep import SyncedCallbackHandler
 from hf_decentral.trainer.losses import install_for_gossip
@@ -26,7 +27,7 @@ from hf_decentral.trainer.plugin_setup import install_plugin_fallback
 from hf_decentral.trainer.step_end import StepEnd
 from hf_decentral.trainer.stream import StreamedGossipPatches
 from hf_decentral.trainer.upstream import is_trl_trainer
-from hf_decentral.utils.patching import Method, TrainerLayer, install_wrappers, wraps_method
+from hf_decentral.utils.patching import install_wrappers
 
 if TYPE_CHECKING:
     from hf_decentral.features.trl.interface import TrlTrainer
@@ -59,7 +60,7 @@ def install_parts(trainer: PluginTrainer, batches: BatchLockstep, saver: Trainer
     # Every run has these.
     reporting.remove_printers_on_ssh_machine(trainer.callback_handler.callbacks)
     batches.wrap_get_batch_samples()
-    install_wrappers(trainer, partial(_run_evaluation_loop, trainer))
+    install_wrappers(trainer, partial(run_evaluation_loop, trainer))
     loader = CheckpointLoader(trainer, saver)
     save_triggers = SaveTriggers(trainer, saver)
     step_end = StepEnd(trainer, save_triggers)
@@ -101,14 +102,6 @@ def install_parts(trainer: PluginTrainer, batches: BatchLockstep, saver: Trainer
 
     reporting.install_timers(trainer)
     return TrainerParts(batches, saver, loader, save_triggers, resumed_step)
-
-
-# This is no override, since Unsloth and axolotl read the method's source and replace it in the class.
-@wraps_method(TrainerLayer.LOCKSTEP, "evaluation_loop")
-def _run_evaluation_loop(trainer: PluginTrainer, original: Method, /, *args: Any, **kwargs: Any) -> Any:
-    from hf_decentral.features.evaluation.loop import run_evaluation_loop
-
-    return run_evaluation_loop(trainer, original, *args, **kwargs)
 
 
 def _install_synced_callbacks(

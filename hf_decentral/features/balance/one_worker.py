@@ -1,4 +1,4 @@
-"""Regroup each step's samples by length in a Trainer that has no other worker. Loaded on demand.
+"""Regroup each step's samples by length in a Trainer that has no other worker.
 
 The Trainer loads and counts its own micro-batches, and ``training_step`` computes a group in place of each.
 The groups depend only on the lengths, so a run stays repeatable.

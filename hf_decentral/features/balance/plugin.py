@@ -1,4 +1,4 @@
-"""Balance a run's batches by speed: the set-up, and the loader for Accelerate loops. Loaded on demand."""
+"""Balance a run's batches by speed: the set-up, and the loader for Accelerate loops."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Adapt one Trainer instance so that its workers share each step's rows by speed. Loaded on demand.
+"""Adapt one Trainer instance so that its workers share each step's rows by speed.
 
 The Trainer's loop counts ``gradient_accumulation_steps`` batches on every worker. It gets that many
 placeholders, and the last one runs all of this worker's micro-batches.

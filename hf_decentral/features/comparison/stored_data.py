@@ -1,4 +1,4 @@
-"""Compare the samples that the workers have stored for an evaluation. Loaded on demand."""
+"""Compare the samples that the workers have stored for an evaluation."""
 
 from __future__ import annotations
 

@@ -1,9 +1,10 @@
-"""Evaluate a Trainer with few exchanges between machines.
+"""Evaluate a Trainer with few exchanges between machines, and with the results of the stock loop.
 
-The main modules::
+A run on several processes loads it in its first evaluation, when ``trainer/evaluation.py`` hands it the
+stock loop::
 
-    loop.py         the evaluation loop between machines
-    plan.py         chooses who computes which batches (limits.py, stored_data.py)
-    rounds.py       computes them, and gives every worker the results
-    same_batch.py   evaluates as a single process does (unsharded.py, shared_passes.py)
+    loop.py    ``evaluate_in_rounds``, which replays the results to that loop; read it first
+    limits.py  says when and where the script lets a batch be computed
+    plan.py    chooses who computes which batches
+    rounds.py  computes them, and gives every worker the results
 """

@@ -38,46 +38,15 @@ from hf_decentral.features.evaluation.rounds import (
 from hf_decentral.sync.replicas.machines import get_machine
 from hf_decentral.trainer import data
 from hf_decentral.trainer.interface import PluginTrainer
-from hf_decentral.trainer.upstream import STOCK, is_defined_in, is_method_defined_in
+from hf_decentral.trainer.upstream import is_method_defined_in
 from hf_decentral.utils.patching import temporarily_set_attributes
 
 
-def run_evaluation_loop(
-    trainer: PluginTrainer, original: Callable[..., Any], dataloader: Any, *args: Any, **kwargs: Any
-) -> Any:
-    """Run ``evaluation_loop`` with the results of DDP, or under ``same_batch`` of a single process."""
-
-    def loop(loader: Any) -> Any:
-        return original(loader, *args, **kwargs)
-
-    if not trainer.plugin.settings.same_batch:
-        return _evaluate_as_ddp(trainer, loop, dataloader)
-    if trainer.plugin.processes == 1:
-        return loop(dataloader)
-    unsharded = features.find_unsharded_loader(trainer, dataloader, _has_stock_gather(trainer))
-    if unsharded is None:
-        return _evaluate_as_ddp(trainer, loop, dataloader)
-    output = features.evaluate_as_one_process(trainer, loop, unsharded)
-    trainer.callback_handler.eval_dataloader = dataloader  # A callback may gather this loader's batches.
-    return output
-
-
-def _evaluate_as_ddp(trainer: PluginTrainer, loop: Callable[[Any], Any], dataloader: Any) -> Any:
-    """Run ``evaluation_loop`` so that the samples that pad the last batch do not count.
+def evaluate_in_rounds(trainer: PluginTrainer, loop: Callable[[Any], Any], dataloader: Any) -> Any:
+    """Run the stock ``loop`` on a loader, with its results and as few exchanges as the script allows.
 
     It communicates only if the stock loop does, since a script may run its own loop on one worker alone.
     """
-    plugin = trainer.plugin
-    accelerator = trainer.accelerator
-    if not _has_stock_gather(trainer):
-        return loop(dataloader)
-    # Seq2SeqTrainer counts the samples that pad the last batch, so metrics would depend on the world size.
-    trainer.gather_function = partial(
-        accelerator.gather_for_metrics, use_gather_object=trainer.args.eval_use_gather_object
-    )
-    if plugin.processes == 1 or not is_method_defined_in(trainer, "evaluation_loop", ()):
-        return loop(dataloader)
-
     with ExitStack() as patches:
         if _is_loop_known_to_gather(trainer, dataloader):
             try:
@@ -99,13 +68,6 @@ def _evaluate_as_ddp(trainer: PluginTrainer, loop: Callable[[Any], Any], dataloa
     if loader.rounds is not None and loader.rounds.has_recomputed:
         agree_on_metrics(trainer, output.metrics)
     return output
-
-
-def _has_stock_gather(trainer: PluginTrainer) -> bool:
-    """Return whether ``gather_function`` is Accelerate's; a script's own may keep results on their worker."""
-    function = getattr(trainer.gather_function, "func", trainer.gather_function)
-    stock_gathers = (trainer.accelerator.gather, trainer.accelerator.gather_for_metrics)
-    return function in stock_gathers or is_defined_in(function, ("accelerate.", *STOCK))
 
 
 def _is_loop_known_to_gather(trainer: PluginTrainer, loader: Any) -> bool:

@@ -1,4 +1,4 @@
-"""Adapt one instance of a TRL trainer to a slow link and to separate disks. Loaded on demand."""
+"""Adapt one instance of a TRL trainer to a slow link and to separate disks."""
 
 from __future__ import annotations
 

@@ -12,5 +12,4 @@ The main modules::
     source.py       decides which of its files a resume loads (stock_files.py)
     switch.py       converts a checkpoint to another method or number of workers
     preemption.py   stops all workers at the same step after a signal (signals.py, fork_server.py)
-    convert/        converts to and from the stock formats
 """

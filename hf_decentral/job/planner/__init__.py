@@ -9,7 +9,7 @@ The main modules::
     models.py        counts the trained parameters of a named model
     job.py           adds the run: its length, optimizer, sharding and memory
     iteration.py     simulates the duration of a step (clock.py, links.py)
-    predict.py       predicts each candidate's step time, and takes its step ratio from sync/chooser/
+    predict.py       predicts each candidate's step time, and takes its step ratio from step_ratios.py
     planning.py      predicts the choice of auto, or ranks named methods (launch_file.py, scaling.py)
     verdict.py       compares that one with the fastest setup without this package
     ddp_wait.py      gives DDP's predicted step to the verdicts of experiments and to a run's report

@@ -3,7 +3,7 @@
 The main modules::
 
     reducer/        decides which gradients are averaged, and when
-    hooks.py        the communication hooks of DDP and FSDP2 (fsdp_buffer.py)
+    hooks.py        the communication hooks of DDP and FSDP2
     mean.py         cuts the gradients into chunks, and submits each when it is complete
     reduction.py    the arithmetic of one chunk, and its collectives (hops.py)
     residuals.py    where the rounding errors wait for the next step

@@ -2,5 +2,4 @@
 
 write/    triggers.py decides when to save, and writer.py writes, commits and rotates
 read/     choice.py chooses the checkpoint, loader.py loads it, and resumed_step.py finishes its step
-rescue/   rescuer.py saves the last complete step after a machine fails
 """

@@ -7,8 +7,6 @@ reducer::
     wrapper.py        connects to the DDP wrapper, which gets the model's attributes
     owners.py         gives each parameter one synchronizer, however often its model is wrapped
     synchronizer.py   decides when gradients are averaged (roll_call.py)
-    node.py           relaxes those rules inside a node that gossips (join.py)
     averager.py       averages, overlapped with the backward pass (arrivals.py, buckets.py, usage.py)
     guard.py          stops a model that has kept torch's reducer, if that would miss gradients
-    sharded.py        stops a model under FSDP2, if its processes use different parameters
 """

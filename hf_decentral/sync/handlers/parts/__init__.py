@@ -2,9 +2,8 @@
 
 Each is an attribute of the handler, and names in a protocol what it reads from the handler::
 
-    traffic.py       ``traffic`` counts the bytes sent and the seconds waited
     messages.py      ``messages`` holds the transport for small collectives
     look_ahead.py    ``look_ahead`` switches a model between extrapolated and real weights
 
-The two small ones, ``ddp`` and ``checkpoints``, stand beside the handler in base.py.
+``ddp`` and ``checkpoints`` stand beside the handler in base.py, and ``traffic`` in tally.py.
 """
