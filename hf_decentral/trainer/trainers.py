@@ -3,7 +3,7 @@
 Each override calls the module that owns its job. parts.py lists the wrappers that a run sets on the
 instance besides. With plain All-Reduce, or one worker, training is that of the stock Trainer.
 
-After a machine failure, checkpoints/rescue/last_step.py copies the Trainer and replaces only its
+After a machine failure, features/rescue/last_step.py copies the Trainer and replaces only its
 ``_checkpoint_saver``. So the overrides that write files must use that one: ``_decentral_parts`` would
 still belong to the original Trainer.
 """

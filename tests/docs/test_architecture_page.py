@@ -1,5 +1,6 @@
-"""The architecture page lists the wrappers and hooks that a plain gossip run really has."""
+"""The architecture page lists the features, a short reading path, and a gossip run's real wrappers."""
 
+import ast
 import re
 from functools import partial
 
@@ -9,9 +10,23 @@ from hf_decentral.sync.replicas.module_hooks import CopySafeModuleHook
 from hf_decentral.utils.patching import WrappedMethod
 from tests.manual import read_page, read_table
 from tests.processes import run
+from tests.sources import PACKAGE
 from tests.trainer import runs
 
-pytestmark = [pytest.mark.processes, pytest.mark.quick]
+
+def test_the_table_has_every_feature():
+    listed = {folder for [folder], *_ in read_table("architecture.md", "features/auto/")}
+    assert listed == {f"features/{path.parent.name}/" for path in PACKAGE.glob("features/*/__init__.py")}
+
+
+def test_the_reading_path_has_under_3000_lines():
+    lines = 0
+    for [file], names, _ in read_table("architecture.md", "startup.py"):
+        source = (PACKAGE / file).read_text()
+        functions = {node.name: node for node in ast.walk(ast.parse(source)) if type(node) is ast.FunctionDef}
+        lengths = [functions[name].end_lineno - functions[name].lineno + 1 for name in names]
+        lines += sum(lengths) or source.count("\n")
+    assert lines < 3000
 
 
 def find_file(function):
@@ -50,6 +65,8 @@ def list_wrappers_and_hooks(rank, folder):
     return found, pre_hooks, post_hooks
 
 
+@pytest.mark.processes
+@pytest.mark.quick
 def test_the_table_has_the_wrappers_and_hooks_of_a_gossip_run(tmp_path):
     found, pre_hooks, post_hooks = run(2, list_wrappers_and_hooks, str(tmp_path))[0]
 

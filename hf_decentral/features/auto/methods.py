@@ -77,7 +77,7 @@ class MethodSwitch:
     def _prepare(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         plugin = self._plugin
         models = [item for item in (*args, *kwargs.values()) if isinstance(item, nn.Module)]
-        is_open = plugin.settings.chooses_method and not plugin.backend.sharding  # see sharding_choice.py
+        is_open = plugin.settings.chooses_method and not plugin.backend.sharding  # see sharded/auto_choice.py
         if models and is_open and not kwargs.get("evaluation_mode"):
             plugin.check_agreement()
             if obstacle := find_compression_obstacle(plugin.lifecycle, nn.ModuleList(models)):

@@ -42,6 +42,7 @@ from hf_decentral.features.comparison.differences import (
     list_allowed_differences,
     need_details,
 )
+from hf_decentral.features.comparison.fingerprint import compute_fingerprints
 from hf_decentral.job.checkpoint.disks import Gather
 from hf_decentral.sync.handlers.state import RunState
 from hf_decentral.sync.replicas.configs import Description, hide_texts, list_differences
@@ -284,10 +285,6 @@ class MachineComparison:
             return "{}"
 
     def _fingerprint_data(self, datasets: Mapping[str, object], tokenizers: Iterable[object]) -> None:
-        from hf_decentral.features.comparison.fingerprint import (
-            compute_fingerprints,  # one machine never loads it
-        )
-
         self._data = json.dumps(compute_fingerprints(datasets, tokenizers))
 
     def _fingerprint_loaders(self, loaders: Sequence[Any]) -> None:

@@ -1,4 +1,4 @@
-"""Estimate a method's step ratio in one run, from the rows of ``table.py``.
+"""Estimate a method's step ratio in one run, from the rows of ``ratio_table.py``.
 
 The step ratio is the steps that the method needs for All-Reduce's loss, over All-Reduce's steps.
 """
