@@ -209,9 +209,8 @@ class RunLifecycle:
         # same_batch needs a Trainer that divides the step's samples among the workers.
         if not (state.has_trainer and state.shares.is_balanced):
             refuse_same_batch_in_loop(self._settings, accelerator.num_processes)
-        if (
-            self.comparison is not None and not state.has_trainer
-        ):  # a Trainer has compared the machines already
+        # A Trainer has compared the machines already.
+        if self.comparison is not None and not state.has_trainer:
             key = self._make_key_of_prepared(accelerator)
             describe = partial(self._describe_loop, accelerator)
             is_new = _count_prepared_objects(accelerator) != self._compared_objects

@@ -141,9 +141,8 @@ class DDPPatches:
         """Check the settings, and create the gradient handler and lifecycle that all the script's models
         share. Collective.
         """
-        from hf_decentral.sync.handlers.all_reduce import (
-            AllReduceHandler,  # a script that gossips never needs it
-        )
+        # A script that gossips never needs it.
+        from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
 
         self._flags.export_flags_to_environment()
         run = default_to_all_reduce(resolve_settings({}))

@@ -93,7 +93,6 @@ class TrainerLifecycle:
         tell_accumadam_total_steps(trainer.optimizer, max_steps)
         # accelerator.prepare() would start the run too, but a second train() does not call it.
         plugin.lifecycle.start(trainer.model, trainer.accelerator.device)
-        plugin.report.record_global_step(trainer.state.global_step)
         data.check_machines_train_alike(trainer, loader)
         losses.watch_loss_factor(trainer)
         self._residuals.restore(plugin.handler, trainer.model)

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, NamedTuple, cast
 
 from hf_decentral import features
 from hf_decentral.job.config.values import EQUAL
-from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.trainer import averaged_weights, reporting
 from hf_decentral.trainer.batches import BatchLockstep
 from hf_decentral.trainer.checkpoints.read.loader import CheckpointLoader
@@ -73,7 +72,6 @@ def install_parts(trainer: PluginTrainer, batches: BatchLockstep, saver: Trainer
     before_step: Callable[[], None] | None = None
     if may_gossip:
         install_for_gossip(trainer)
-    if may_gossip and (plugin.is_choosing or is_stream(settings.averaging)):
         streamed_gossip = StreamedGossipPatches(trainer)
         streamed_gossip.wrap_step_start()
         before_step = streamed_gossip.receive_fragments_and_postpone_send

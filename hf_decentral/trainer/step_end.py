@@ -58,6 +58,7 @@ class StepEnd:
         if not self._has_checked_attributes:  # which the Trainer sets only in its loop
             check_trainer_attributes(self._trainer, TRAINING_LOOP_ATTRIBUTES)
             self._has_checked_attributes = True
+        self._trainer.plugin.report.record_global_step(self._trainer.state.global_step)
         self._save_triggers.update_position_and_check_signal()
         self._log_save_evaluate(original, *args, **kwargs)
         if self._progress_file.path:

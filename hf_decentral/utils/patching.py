@@ -53,7 +53,7 @@ class Overlay:
 
 
 class TrainerLayer(IntEnum):
-    """The features that wrap a Trainer's methods, from the innermost to the outermost."""
+    """The parts and features that wrap a Trainer's methods, from the innermost to the outermost."""
 
     PLUGIN = auto()
     DEEPSPEED = auto()
@@ -73,7 +73,7 @@ class TrainerLayer(IntEnum):
 
 
 class AcceleratorLayer(IntEnum):
-    """The features that wrap an Accelerator's methods, from the innermost to the outermost."""
+    """The parts and features that wrap an Accelerator's methods, from the innermost to the outermost."""
 
     GRADIENT_SYNC = auto()  # It is inside PLUGIN, since it extends the DDP options that PLUGIN sets.
     BACKEND = auto()

@@ -12,9 +12,9 @@ from torch._C import _distributed_c10d as c10d
 from torch.optim import Optimizer
 
 from hf_decentral.features.nodes.moments import SlicedMoments
+from hf_decentral.features.nodes.node_copy import copy_to_host
 from hf_decentral.features.nodes.peer_memory import open_peer_memory
 from hf_decentral.features.nodes.rows import RowDivision
-from hf_decentral.features.sharded.deepspeed.node_copy import copy_to_host
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.gossip.bucket import split_into_buckets
 from hf_decentral.sync.gossip.slices import ROWS, WeightSlices, drop_averaging_state

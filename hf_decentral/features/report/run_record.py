@@ -265,9 +265,8 @@ class RunRecord:
             self._gossip = None
             self._stream_period = handler.streams.lag_steps
             if handler.replicas_differ and self.settings.strategy.switch_step is None:
-                from hf_decentral.features.report.further_steps import (
-                    read_gossip_method,  # it loads AccumAdam
-                )
+                # It loads AccumAdam.
+                from hf_decentral.features.report.further_steps import read_gossip_method
 
                 self._gossip = read_gossip_method(handler, self.settings)
             self._step_ratio = self._estimate_step_ratio(self._state.planned_steps)

@@ -35,7 +35,7 @@ from tests.processes import run, run_cases
 from tests.trainer.runs import settings
 
 TRL = ("SFT", "DPO")
-# Of these, CI runs a similar case here or in test_same_batch_evaluation.py.
+# Of these, CI runs a similar case here or in same_batch/test_evaluation.py.
 FURTHER = (
     "loss",
     "offloaded",

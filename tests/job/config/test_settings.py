@@ -257,3 +257,8 @@ def test_every_front_end_takes_every_setting():
     assert all(
         flags[field].default is None and flags[field].metadata["help"] for field in FLAG_FIELDS.values()
     )
+
+
+@pytest.mark.parametrize("stream", ["stream", "stream(25)"])
+def test_a_stream_with_rules_gets_the_topology_of_a_stream(stream):
+    assert resolve_settings({"averaging": f"{stream}; *.experts.*: own"}, {}).topology == "complete"

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from hf_decentral.features.sharded.deepspeed.node_copy import copy_to_host
+from hf_decentral.features.nodes.node_copy import copy_to_host
 from hf_decentral.sync.replicas.parameters import get_full_shape
 from hf_decentral.sync.replicas.partitioned import is_gathered
 

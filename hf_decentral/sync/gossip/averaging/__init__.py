@@ -233,8 +233,9 @@ names = TABLE.names
 
 
 def is_stream(averaging: str) -> bool:
-    """Return whether a value of ``averaging`` names streamed gossip."""
-    return averaging.partition("(")[0].strip() == "stream"
+    """Return whether a value of ``averaging`` names streamed gossip, whatever rules follow it."""
+    method = averaging.partition(";")[0]
+    return method.partition("(")[0].strip() == "stream"
 
 
 def build(name: str) -> Averaging:

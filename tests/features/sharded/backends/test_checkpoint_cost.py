@@ -16,7 +16,7 @@ from transformers import HfArgumentParser, LlamaConfig, MixtralConfig
 
 from hf_decentral import DecentralizedTrainingArguments
 from hf_decentral.errors import CheckpointError
-from hf_decentral.features.sharded.deepspeed.node_copy import copy_to_host
+from hf_decentral.features.nodes.node_copy import copy_to_host
 from hf_decentral.job.checkpoint import file_sums, workers
 from hf_decentral.job.checkpoint.folder import WORKER, read_manifest
 from hf_decentral.job.checkpoint.shards import read_state, write_state
