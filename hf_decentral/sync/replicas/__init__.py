@@ -9,3 +9,9 @@ The main modules::
     initial_weights.py   gives all workers the first one's weights
     replicas.py          detects replicas that have drifted (optimizer_repair.py)
 """
+
+# Marks on a tensor. The settings' parser imports them, and must not load torch.
+RULE_MARK = "_hf_decentral_rule"
+"""The attribute with the number of a tensor's rule, which is negative if that rule never averages."""
+IGNORED_MARK = "_hf_decentral_ignored"
+"""The attribute that is True if the model tells DDP to ignore the tensor."""

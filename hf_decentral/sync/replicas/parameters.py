@@ -15,6 +15,8 @@ from torch._utils import _flatten_dense_tensors
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
+from hf_decentral.sync.replicas import IGNORED_MARK, RULE_MARK
+
 if TYPE_CHECKING:
     from torch.distributed.fsdp import FSDPModule
     from torch.distributed.tensor import DTensor
@@ -34,11 +36,6 @@ _get_gradient = attrgetter("grad")
 
 MIN_PRUNED_SHARE = 0.01
 """The share of a matrix's elements that must be zero for it to count as pruned or masked."""
-# The marks are attributes of the tensor, so that no lookup table is needed.
-RULE_MARK = "_hf_decentral_rule"
-"""The attribute with the number of a tensor's rule, which is negative if that rule never averages."""
-IGNORED_MARK = "_hf_decentral_ignored"
-"""The attribute that is True if the model tells DDP to ignore the tensor."""
 
 
 def is_dtensor(tensor: Any) -> TypeGuard[DTensor]:

@@ -90,7 +90,8 @@ def describe_averaging(plugin: DecentralizedPlugin, powersgd_rank: int | None) -
 
 def describe_optimizer(plugin: DecentralizedPlugin, flag: str) -> str:
     """Return the ``optim`` of summary.json: the flag's value, unless an edited script has built another."""
-    built = [kind.__name__ for kind in plugin.handler.state.optimizer_types]
+    # A Trainer builds its AccumAdam from the subclass TrainerAccumAdam.
+    built = [kind.__name__.removeprefix("Trainer") for kind in plugin.handler.state.optimizer_types]
     if all(get_optimizer_family(name) == get_optimizer_family(flag) for name in built):
         return flag
     return " and ".join(built)

@@ -16,7 +16,7 @@ from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, NamedTuple
 
 from hf_decentral.errors import SettingsError
-from hf_decentral.sync.replicas.parameters import IGNORED_MARK, RULE_MARK
+from hf_decentral.sync.replicas import IGNORED_MARK, RULE_MARK
 from hf_decentral.utils.wrappers import unwrap_compiled
 
 if TYPE_CHECKING:
