@@ -153,7 +153,6 @@ def test_averaging_methods(method, scale, dtype):
     assert measure_largest_move(optimizer, gradients) <= limit
 
 
-@pytest.mark.ci_cells("int4-*")
 @pytest.mark.slow
 @IN_CI
 @EVERY_GRADIENT

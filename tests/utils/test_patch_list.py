@@ -139,7 +139,9 @@ def test_a_missing_method_of_the_trainer_stops_only_those_who_load_ours(monkeypa
     monkeypatch.delattr(Trainer, "_finalize_training")
     with pytest.raises(LaunchError, match="_finalize_training"):
         check_patched_names()
-    monkeypatch.delitem(sys.modules, "hf_decentral.trainer")
+    for module in list(sys.modules):
+        if module.startswith(("hf_decentral.trainer", "hf_decentral.features.")):
+            monkeypatch.delitem(sys.modules, module)
     check_patched_names()
 
 

@@ -261,14 +261,18 @@ def check_a_collective_on_either_side_of_the_step_is_refused(folder):
 
 def check_an_extra_pass_before_a_gather_trains_as_the_stock_job(folder):
     def train(accelerator, model, optimizer, is_stock):
-        place = dist.get_rank() % 2
+        place, recent = dist.get_rank() % 2, RecentSteps()
         for step in range(STEPS):
             if place:
                 with accelerator.no_sync(model) if is_stock else nullcontext():
                     accelerator.backward(model(STEPS + step, 0))
             accelerator.gather((loss := model(step, place)).detach())
             accelerator.backward(loss)
-            nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+            if is_stock:  # by the norm that gossip estimates
+                norm = nn.utils.get_total_norm([p.grad for p in model.parameters() if p.grad is not None])
+                nn.utils.clip_grads_with_norm_(model.parameters(), 1.0, recent.estimate_shared_norm(norm, 2))
+            else:
+                nn.utils.clip_grad_norm_(model.parameters(), 1.0)
             optimizer.step()
             optimizer.zero_grad()
         return weights(model)
