@@ -85,7 +85,6 @@ def trained(tmp_path_factory):
     return run(2, train_under_setting, tmp_path_factory.mktemp("runs"))[0]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("case", "kind", "said"),
     [

@@ -14,6 +14,11 @@ def test_in_the_interpreter_they_agree_with_their_twin_in_four_launches():
 
 
 @pytest.mark.exhaustive
+def test_in_the_interpreter_they_agree_for_other_shapes_and_workers():
+    run_checks(CHECKS, "interpret_other_shapes_and_workers", TRITON_INTERPRET="1")
+
+
+@pytest.mark.exhaustive
 def test_they_compile_for_ampere_and_hopper_with_wide_accesses_and_no_spill(tmp_path):
     run_checks(CHECKS, "compile_for_gpus", TRITON_CACHE_DIR=str(tmp_path))
 

@@ -136,9 +136,16 @@ def interpret():
     torch.manual_seed(0)
     kernel_check.TRITON_DEVICE_TYPES = ("cpu",)
     check_a_wrong_kernel_is_not_used()
-    for bits, (height, width) in product((4, 8), [(2, 2), (38, 26), (70, 300), (1030, 6), (4, 1100)]):
-        check_tiles(bits, height, width)
+    for bits in (4, 8):
+        check_tiles(bits, 38, 26)
     check_workers("int4", 2, 1, torch.float32, 1)
+
+
+def interpret_other_shapes_and_workers():
+    torch.manual_seed(0)
+    kernel_check.TRITON_DEVICE_TYPES = ("cpu",)
+    for bits, (height, width) in product((4, 8), [(2, 2), (70, 300), (1030, 6), (4, 1100)]):
+        check_tiles(bits, height, width)
     check_workers("int4", 2, 1, torch.float32, 2)
     check_workers("int4", 2, 3, torch.float32, 1)
     check_workers("int4", 3, 2, torch.float32, 1)

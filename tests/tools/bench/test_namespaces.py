@@ -100,12 +100,12 @@ def test_a_failed_setup_is_cleaned_up(monkeypatch: pytest.MonkeyPatch):
 
 @shaped
 def test_only_stale_namespaces_are_removed():
-    ended = subprocess.Popen(["true"])
-    ended.wait()
-    try:
+    # It lives until both exist, or another test's benchmark could remove one that is half made.
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as ended:
         told("ip", "netns", "add", f"hfd{ended.pid}n0")
         told("ip", "link", "add", f"hfd{ended.pid}b", "type", "bridge")
-        told("ip", "link", "add", "hfdother", "type", "bridge")  # not a name of ours
+    told("ip", "link", "add", "hfdother", "type", "bridge")  # not a name of ours
+    try:
         with NamespaceHosts(["1gbit"]):
             assert not left_by(ended.pid)
             assert "hfdother" in os.listdir("/sys/class/net")
