@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch.optim import Adam
+from torch.optim import Adam, Optimizer
 from torch.utils._pytree import tree_map_only
 
 from hf_decentral.errors import CheckpointError
@@ -162,13 +162,13 @@ def changes_kind(state: State, groups: list[State]) -> bool:
     return ("accum" in state["param_groups"][0]) != ("accum" in groups[0])
 
 
-def convert_state_loaded_into_adam(optimizer: Adam) -> None:
+def convert_state_loaded_into_adam(optimizer: Optimizer) -> None:
     """Convert AccumAdam's state if a script has loaded it into an Adam or AdamW by itself.
 
     Such a state does not say how its run synchronized, so we assume gossip between this run's workers.
     """
     groups = optimizer.param_groups
-    if not any("horizon" in group for group in groups):
+    if not isinstance(optimizer, Adam) or not any("horizon" in group for group in groups):
         return
     gets_mean_gradient = dist.is_initialized() and find_gossip_handle(optimizer) is None
     noise = 1 / dist.get_world_size() if gets_mean_gradient else 1.0

@@ -14,7 +14,7 @@ from accelerate.utils import DistributedDataParallelKwargs, DynamoBackend
 from torch import Tensor, nn
 from torch._compile import _disable_dynamo
 from torch.nn.parallel import DistributedDataParallel
-from torch.optim import Adam, Optimizer
+from torch.optim import Optimizer
 
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.optimizers.conversion import convert_state_loaded_into_adam
@@ -271,8 +271,7 @@ class DDPSynchronizerPatches:
 
     def before_optimizer_step(self, optimizer: Optimizer) -> None:
         """Start averaging any weights outside the model that a second optimizer is about to update."""
-        if isinstance(optimizer, Adam):
-            convert_state_loaded_into_adam(optimizer)
+        convert_state_loaded_into_adam(optimizer)
         adopted = self._outside_weights.adopt_optimizer_if_in_loss(optimizer)
         if adopted:
             if not self._can_average_weights_outside_model():

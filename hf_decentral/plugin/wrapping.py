@@ -15,7 +15,7 @@ from accelerate.optimizer import AcceleratedOptimizer
 from accelerate.utils.operations import ConvertOutputsToFp32
 from torch import nn
 from torch._compile import _disable_dynamo
-from torch.optim import Adam, Optimizer
+from torch.optim import Optimizer
 
 from hf_decentral.errors import CheckpointError, ParameterError
 from hf_decentral.job.checkpoint.request import LoopResumeGuard
@@ -273,8 +273,7 @@ class PrepareAndSavePatches:
 
     def before_optimizer_step(self, optimizer: Optimizer) -> None:
         """Register an optimizer that bypassed ``prepare()``, so that its steps are synchronized as in DDP."""
-        if isinstance(optimizer, Adam):
-            convert_state_loaded_into_adam(optimizer)
+        convert_state_loaded_into_adam(optimizer)
         if find_gossip_handle(optimizer) is not None or is_nested_step():
             return
         if optimizer in self._handler.optimizers:

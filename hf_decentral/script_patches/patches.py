@@ -19,7 +19,7 @@ from accelerate import Accelerator, PartialState
 from accelerate.optimizer import AcceleratedOptimizer
 from torch import nn
 from torch._compile import _disable_dynamo
-from torch.optim import Adam, Optimizer
+from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from hf_decentral import features
@@ -283,8 +283,7 @@ class ScriptPatches:
     @_disable_dynamo
     def _check_optimizer_before_step(self, optimizer: Optimizer, *_: Any) -> None:
         """Convert a loaded state, and stop a plain PyTorch loop whose workers would all compute the same."""
-        if isinstance(optimizer, Adam):
-            convert_state_loaded_into_adam(optimizer)
+        convert_state_loaded_into_adam(optimizer)
         if self._is_settings_use_checked or self._has_training_args or dist.is_initialized():
             return
         # Only a step on a transformers model is refused, since a script may fit some other small model before

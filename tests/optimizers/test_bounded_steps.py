@@ -183,8 +183,7 @@ def start_training(horizon, gradients):
 def check_continuation(optimizer, state, gradients):
     """Check that a loaded state moves no weight far, although no further gradient arrives."""
     optimizer.load_state_dict(state)
-    if isinstance(optimizer, torch.optim.Adam):
-        convert_state_loaded_into_adam(optimizer)
+    convert_state_loaded_into_adam(optimizer)
     zeros = torch.zeros_like(gradients[:, 0])
     assert measure_largest_move(optimizer, zeros) <= SMALL_MULTIPLE * measure_stock_move(gradients)
 

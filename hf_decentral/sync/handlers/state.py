@@ -24,9 +24,6 @@ from hf_decentral.utils.launched import read_launch_info
 if TYPE_CHECKING:
     from hf_decentral.sync.allreduce.low_bit_rule import RunConditions
 
-if TYPE_CHECKING:
-    pass
-
 
 logger = logging.getLogger(__name__)
 OWN_LOOP = "the script's own training loop"
